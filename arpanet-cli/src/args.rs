@@ -203,8 +203,8 @@ pub(crate) enum Command {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Show or change when containers of a dead host start on another node
-    Failover(commands::moves::FailoverArgs),
+    /// Show or change when containers of a dead host start on another node, and list their deputies
+    Failover(commands::failover::FailoverArgs),
     /// Export or import the files of a volume, on any node
     Volume(commands::volume::VolumeArgs),
     /// Run the Docker client for the engine of a node

@@ -9,7 +9,7 @@ use derive_more::{Constructor, Display};
 use serde::{Deserialize, Serialize};
 
 use crate::NodeAddr;
-use crate::relocation::FailoverObstacle;
+use crate::relocation::{FailoverObstacle, ProtectedContainer};
 
 /// The applications of all nodes. A node that is unreachable counts with its last known containers and data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +32,39 @@ pub struct Applications {
     /// The containers and volumes that an engine keeps refusing to remove.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stuck_removals: Vec<StuckRemoval>,
+    /// The containers that would fail over.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub protected: Vec<ProtectedContainer>,
+    /// The engines of live nodes that do not work, by their own node's verdict.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub engine_faults: BTreeMap<NodeAddr, EngineFault>,
+    /// The sum of the memory limits of the running containers that an endpoint has created on each node, in bytes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub memory_limits: BTreeMap<NodeAddr, u64>,
+}
+
+/// What is wrong with the Docker engine of a node. `Display` writes the end of a sentence about the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum EngineFault {
+    /// It accepts no connections.
+    #[display("has an engine that does not respond")]
+    Stopped,
+    /// It accepts connections, and does not respond. Its containers usually still serve.
+    #[display("has a frozen engine")]
+    Frozen,
+    /// It responds, but its containerd does not. No container can start or stop.
+    #[display("has an engine whose containerd does not respond")]
+    RuntimeHung,
+    /// The file system with its data has no free space, or no free inodes.
+    #[display("has a full disk")]
+    DiskFull,
+    /// A fault of a later version.
+    #[serde(other)]
+    #[display("has an engine that does not work")]
+    Unknown,
 }
 
 /// An object that a move has replaced, or a client has removed, and that its engine does not remove. Its node keeps trying.
@@ -229,6 +262,9 @@ pub enum Cause {
     /// It runs without any network, although it was created in one.
     #[display("{}", reason::DISCONNECTED)]
     Disconnected,
+    /// It is lost and should fail over, but a majority or a deputy is missing, or the attempt has failed. Its reason has the details.
+    #[display("cannot fail over")]
+    FailoverBlocked,
     /// A cause of a later version.
     #[serde(other)]
     #[display("has failed")]
@@ -267,7 +303,7 @@ pub enum ServingState {
     Created,
     /// It fails its health check, is paused, or has lost its networks.
     Failing,
-    /// It has exited, and its restart policy starts it again.
+    /// It has exited, and its restart policy starts it again. Between repeated crashes, it also has this state while it runs.
     Restarting,
     /// It has exited with an error without a command, or has not started.
     Crashed,

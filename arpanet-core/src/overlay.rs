@@ -198,6 +198,9 @@ pub struct PeerStatus {
     pub round_trip: Option<Duration>,
     /// The MTU of the path to the node, in bytes, if it is less than the MTU of the overlay.
     pub path_mtu: Option<u16>,
+    /// The share of the recent pings that were lost, if a connection that is up keeps losing them. Otherwise 0.
+    #[serde(default)]
+    pub loss_percent: u8,
 }
 
 impl PeerStatus {
@@ -211,8 +214,21 @@ impl PeerStatus {
             last_handshake: None,
             round_trip: None,
             path_mtu: None,
+            loss_percent: 0,
         }
     }
+}
+
+/// The state of a container's address after the failure of its node; see [`Overlay::set_lost_addresses`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AddressLoss {
+    /// This node has the address, and is down. New TCP connections are refused. Open ones stay, because it can be only cut off.
+    Unreachable(NodeAddr),
+    /// The container was replaced or removed, or has not returned with this address. All its TCP connections are reset.
+    Ended,
+    /// A container has the address again. The TCP connections that it does not know are reset.
+    Returned,
 }
 
 /// A container's network namespace.
@@ -401,6 +417,14 @@ pub trait Overlay: fmt::Debug + Send + Sync + 'static {
     async fn set_redirects(&self, redirects: &BTreeMap<Ipv4Addr, AppAddr>) -> Result<()> {
         let _ = redirects;
         Err(Error::unsupported(self.name(), "redirect addresses"))
+    }
+
+    /// Replaces the addresses whose node is down, or has been so lately. Their clients should not have to wait for a timeout.
+    ///
+    /// A second call changes nothing. Only backends with [`redirects`](OverlayCapabilities::redirects) are called. The default does nothing.
+    async fn set_lost_addresses(&self, losses: &BTreeMap<AppAddr, AddressLoss>) -> Result<()> {
+        let _ = losses;
+        Ok(())
     }
 
     /// Sets whether the container with this namespace refuses connections from outside, on all its links. This also ends open ones.

@@ -147,6 +147,9 @@ pub struct FailoverSettings {
     pub by_restart_policy: bool,
     /// The time for which a host must be down, in seconds.
     pub grace_seconds: u32,
+    /// Whether containers also fail over if they have ended with the engine of a live host. That takes five grace periods.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub engines: bool,
 }
 
 impl Default for FailoverSettings {
@@ -154,6 +157,7 @@ impl Default for FailoverSettings {
         Self {
             by_restart_policy: false,
             grace_seconds: 60,
+            engines: false,
         }
     }
 }
@@ -176,6 +180,19 @@ impl Cluster {
         let record = self.record(FailoverSettings::KEY).unwrap_or_default();
         serde_json::from_str(&record).unwrap_or_default()
     }
+}
+
+/// A running container that other nodes would take over.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ProtectedContainer {
+    /// The container's node.
+    pub node: NodeAddr,
+    /// The container's name.
+    pub container: String,
+    /// The nodes that have its settings and its image. The first live one acts.
+    pub deputies: Vec<NodeAddr>,
 }
 
 /// A running container for which failover was requested, and that would stay on a dead host.

@@ -34,6 +34,9 @@ const KILLED: ContainerState = ContainerState::Exited { code: 137 };
 /// Interval of full synchronizations, independent of events.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
+/// A running container changes only with an event, so only one of this many synchronizations inspects it.
+const RESYNCS_PER_INSPECTION: u32 = 10;
+
 /// How far back events are requested after a reconnection, so that none is missed.
 const EVENT_OVERLAP: Duration = Duration::from_secs(1);
 
@@ -202,6 +205,7 @@ impl WatcherTask {
         let mut resync_interval = interval(RESYNC_INTERVAL);
         resync_interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         resync_interval.tick().await;
+        let mut resyncs = 0;
         loop {
             tokio::select! {
                 event = events.next() => match event {
@@ -209,8 +213,12 @@ impl WatcherTask {
                         if let Some(id) = driver_endpoints::joined_container(&event) {
                             self.inventory.mark_changed(id);
                         }
+                                                let is_removal = event.action.as_deref() == Some("destroy");
                         if let Some(id) = changed_container(event) && self.inventory.may_be_managed(&id) {
-                            queue.push(&self.inventory, id, Duration::ZERO);
+                            match is_removal && !queue.queued.contains(&id) {
+                                true => self.note_removal(&id),
+                                false => queue.push(&self.inventory, id, Duration::ZERO),
+                            }
                         }
                     }
                     Some(Err(failure)) => return Err(self.inventory.client.map_error(failure)),
@@ -223,7 +231,12 @@ impl WatcherTask {
                     let deleted: Vec<String> =
                         self.names_by_id.keys().filter(|id| !ids.contains(*id)).cloned().collect();
                     missing.get_or_insert_with(|| ids.iter().chain(&deleted).cloned().collect());
-                    for id in ids.into_iter().chain(deleted) {
+                                        let skipped = match resyncs % RESYNCS_PER_INSPECTION {
+                        0 => BTreeSet::new(),
+                        _ => self.running_ids(),
+                    };
+                    resyncs += 1;
+                    for id in ids.difference(&skipped).cloned().chain(deleted) {
                         queue.push(&self.inventory, id, Duration::ZERO);
                     }
                     self.finish_sync_if_complete(&mut missing);
@@ -273,10 +286,7 @@ impl WatcherTask {
                 }
             }
             Ok(None) => self.remove(id),
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                self.remove(id);
-                self.inventory.remove_label_changes([&id.to_owned()]);
-            }
+            Err(error) if error.kind() == ErrorKind::NotFound => self.note_removal(id),
             Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
             Err(error) => {
                 if self.failed_inspections.insert(id.to_owned()) {
@@ -295,6 +305,17 @@ impl WatcherTask {
         self.hub.get(name).is_some_and(|it| it.id == id)
     }
 
+    fn running_ids(&self) -> BTreeSet<String> {
+        let all = self.hub.snapshot().into_values();
+        let running = all.filter(|container| container.state == ContainerState::Running);
+        running.map(|container| container.id).collect()
+    }
+
+    fn note_removal(&mut self, id: &str) {
+        self.remove(id);
+        self.inventory.remove_label_changes([&id.to_owned()]);
+    }
+
     fn remove(&mut self, id: &str) {
         if let Some(name) = self.names_by_id.remove(id)
             && self.has_name(id, &name)
@@ -306,8 +327,9 @@ impl WatcherTask {
 
 /// Returns the id of the container that an event has changed.
 fn changed_container(event: EventMessage) -> Option<String> {
-    // Commands and file accesses do not change a container. Health checks cause such events all the time.
-    const IGNORED_ACTIONS: [&str; 9] = [
+    // Commands and file accesses do not change a container. Health checks cause such events all the time. A signal that ends it causes `die`.
+    const IGNORED_ACTIONS: [&str; 10] = [
+        "kill",
         "exec_",
         "top",
         "attach",

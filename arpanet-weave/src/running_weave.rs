@@ -259,6 +259,7 @@ impl RunningTransport for RunningWeave {
                 };
                 let mut status = PeerStatus::new(node, state);
                 status.endpoint = peer.endpoint;
+                status.loss_percent = ping_status.loss_percent();
                 status.round_trip = ping_status.round_trip().filter(|_| state == PeerState::Up);
                 status
             })

@@ -21,6 +21,9 @@ use crate::{applications, node_lookup};
 pub(crate) struct DrainArgs {
     /// The name or the address of the node
     node: NodeRef,
+    /// Also close its ports of ingress until undrain, so that clients use the next address
+    #[arg(long)]
+    close_ingress: bool,
     /// First move its containers to other nodes
     #[arg(long = "move")]
     moves: bool,
@@ -38,7 +41,7 @@ pub(crate) struct DrainArgs {
 /// The containers move first, because a drained node gets no requests. After a failed move, the node is not drained.
 pub(crate) async fn run(context: &CommandContext, args: DrainArgs) -> Result<()> {
     if !args.moves {
-        return set(context, &args.node, true, None).await;
+        return drain(context, &args, None).await;
     }
     let goal = MoveGoal::Evacuate {
         node: node_lookup::resolve(context, &args.node).await?,
@@ -54,43 +57,54 @@ pub(crate) async fn run(context: &CommandContext, args: DrainArgs) -> Result<()>
     }
     match args.dry_run || has_failed {
         true => moves::finish(context, &results, &[MoveState::Failed]),
-        false => set(context, &args.node, true, Some(&results)).await,
+        false => drain(context, &args, Some(&results)).await,
     }
 }
 
-pub(crate) async fn set(
+pub(crate) async fn undrain(context: &CommandContext, node: &NodeRef) -> Result<()> {
+    let address = node_lookup::resolve(context, node).await?;
+    context.client()?.undrain(address).await?;
+    let node = node_lookup::describe(node, address);
+    let result = json!({ "address": address, "drained": false, "last_instances": [] });
+    context.print(&result, |_| {
+        format!(
+            "node {node} is not drained any more: its healthy services return to DNS and ingress"
+        )
+    })
+}
+
+async fn drain(
     context: &CommandContext,
-    node: &NodeRef,
-    drained: bool,
+    args: &DrainArgs,
     moved: Option<&[MoveEvent]>,
 ) -> Result<()> {
-    let address = node_lookup::resolve(context, node).await?;
+    let address = node_lookup::resolve(context, &args.node).await?;
     let client = context.client()?;
-    let losing = match drained {
-        true => last_instances(&client, address).await.unwrap_or_default(),
-        false => BTreeSet::new(),
-    };
-    match drained {
-        true => client.drain(address).await?,
-        false => client.undrain(address).await?,
+    let losing = last_instances(&client, address).await.unwrap_or_default();
+    match args.close_ingress {
+        true => client.drain_and_close_ingress(address).await?,
+        false => client.drain(address).await?,
     }
-    let node = node_lookup::describe(node, address);
+    let node = node_lookup::describe(&args.node, address);
     if !losing.is_empty() {
         let names = printable(&losing.iter().join(", "));
         print_message(format!(
             "warning: these services have no instance on another node: {names}"
         ));
     }
-    let mut result = json!({ "address": address, "drained": drained, "last_instances": losing });
+    let mut result = json!({ "address": address, "drained": true, "last_instances": losing });
     if let Some(moved) = moved {
         result["moves"] = json!(moved);
     }
-    context.print(&result, |_| match (drained, moved) {
-        (true, Some(moved)) => format!("{}\n\nnode {node} is drained", moves::render(moved)),
-        (true, None) => format!(
-            "node {node} is drained: its services leave DNS and ingress, and its containers keep running"
+    let ports = match args.close_ingress {
+        true => ", and its ports of ingress are closed",
+        false => "",
+    };
+    context.print(&result, |_| match moved {
+        Some(moved) => format!("{}\n\nnode {node} is drained{ports}", moves::render(moved)),
+        None => format!(
+            "node {node} is drained{ports}: its services leave DNS and ingress, and its containers keep running"
         ),
-        (false, _) => format!("node {node} is not drained any more: its healthy services return to DNS and ingress"),
     })
 }
 

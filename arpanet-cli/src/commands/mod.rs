@@ -11,6 +11,7 @@ pub(crate) mod doctor;
 pub(crate) mod drain;
 pub(crate) mod events;
 pub(crate) mod exec;
+pub(crate) mod failover;
 pub(crate) mod forget;
 pub(crate) mod hello;
 pub(crate) mod ingress;

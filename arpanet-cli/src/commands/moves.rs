@@ -1,13 +1,12 @@
-//! `arpanet2 move`, `rebalance` and `failover`, and the moves of `drain --move`
+//! `arpanet2 move` and `rebalance`, and the moves of `drain --move`
 
 use std::time::{Duration, Instant};
 
-use arpanet_core::relocation::{FailoverSettings, MoveEvent, MoveGoal, MoveRequest, MoveState};
+use arpanet_core::relocation::{MoveEvent, MoveGoal, MoveRequest, MoveState};
 use arpanet_core::roster::NodeRef;
-use arpanet_core::{Error, ErrorKind, NodeAddr, Result, label};
-use clap::{Args, ValueEnum};
+use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
+use clap::Args;
 use itertools::Itertools;
-use serde_json::json;
 
 use crate::context::CommandContext;
 use crate::node_lookup;
@@ -30,27 +29,6 @@ pub(crate) struct MoveArgs {
     /// Only print the plan
     #[arg(long)]
     dry_run: bool,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct FailoverArgs {
-    /// Whether all containers with the restart policy always or unless-stopped fail over [default: no change]
-    setting: Option<Switch>,
-    /// The time for which a host must be down, such as 30s or 5m [default: no change; at first 60s]
-    #[arg(long, value_name = "DURATION", value_parser = parse_grace)]
-    grace: Option<Duration>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Switch {
-    On,
-    Off,
-}
-
-/// A restart of an agent takes a few seconds.
-fn parse_grace(text: &str) -> Result<Duration, &'static str> {
-    let grace = label::parse_duration(text).ok();
-    (grace.filter(|it| it.as_secs() >= 5)).ok_or("use a duration from 5s to 60m")
 }
 
 pub(crate) async fn resolve(
@@ -189,38 +167,4 @@ pub(crate) fn finish(
     let hint = printable(failed.hint.as_deref().unwrap_or(general));
     let message = format!("could not move {}: {cause}", printable(&failed.name));
     Err(Error::new(ErrorKind::Conflict, message).with_hint(hint))
-}
-
-pub(crate) async fn failover(context: &CommandContext, args: FailoverArgs) -> Result<()> {
-    let client = context.client()?;
-    let record = client
-        .records(FailoverSettings::KEY)
-        .await?
-        .remove(FailoverSettings::KEY);
-    let earlier: FailoverSettings =
-        serde_json::from_str(&record.unwrap_or_default()).unwrap_or_default();
-    let mut settings = earlier;
-    settings.by_restart_policy = args
-        .setting
-        .map_or(earlier.by_restart_policy, |it| it == Switch::On);
-    let seconds = args.grace.and_then(|it| it.as_secs().try_into().ok());
-    settings.grace_seconds = seconds.unwrap_or(earlier.grace_seconds);
-    if settings != earlier {
-        client
-            .put_record(FailoverSettings::KEY, &json!(settings).to_string())
-            .await?;
-    }
-    if client.nodes().await?.len() < 3 {
-        print_message(
-            "warning: nothing fails over, because a majority remains only in a cluster of at least 3 nodes",
-        );
-    }
-    context.print(&settings, |it| {
-        let further = match it.by_restart_policy {
-            true => ", or with the restart policy always or unless-stopped,",
-            false => "",
-        };
-        let seconds = it.grace_seconds;
-        format!("containers with the label arpanet.failover=true{further} fail over when their host has been down for {seconds} s")
-    })
 }

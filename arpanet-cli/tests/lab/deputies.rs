@@ -22,9 +22,21 @@ pub(crate) fn wait_for_deputies(lab: &TestLab, host: &str, filter: &str, others:
 /// Returns the number of deputies that a host has stored for a container.
 fn count_deputies(lab: &TestLab, host: &str, id: &str) -> usize {
     let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap();
-    let stored = parse(&lab.run(host, "cat /var/lib/arpanet2/endpoint.json"));
-    let nodes = stored["nodes"].as_array().unwrap().iter();
-    let records = nodes.flat_map(|node| node["records"].as_object().unwrap());
+    let files = lab.shell(
+        host,
+        "cat /var/lib/arpanet2/endpoint.json /var/lib/arpanet2/endpoint-nodes/* || true",
+    );
+    let files = serde_json::Deserializer::from_str(&files).into_iter::<Value>();
+    // An earlier release has all nodes in the first file.
+    let nodes = Vec::from_iter(files.flatten().flat_map(|file| {
+        file["nodes"]
+            .as_array()
+            .cloned()
+            .unwrap_or_else(|| vec![file])
+    }));
+    let records = nodes
+        .iter()
+        .flat_map(|node| node["records"].as_object().unwrap());
     let lists = records.filter(|(key, _)| key.starts_with("endpoint/containers/"));
     lists
         .flat_map(|(_, list)| parse(list.as_str().unwrap()).as_array().unwrap().clone())

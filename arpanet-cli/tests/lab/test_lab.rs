@@ -543,6 +543,11 @@ impl TestLab {
     /// Cuts the power of a host, and starts it with `arpanet2 lab start`.
     pub(crate) fn reboot(&self, host: &str) {
         self.power_off(host);
+        self.start_with_agent(host);
+    }
+
+    /// Starts a host with `arpanet2 lab start`. Its engine needs the agent to restart containers in cluster networks.
+    pub(crate) fn start_with_agent(&self, host: &str) {
         let mut command = std::process::Command::new(BINARY);
         command
             .args(["lab", "start", host])

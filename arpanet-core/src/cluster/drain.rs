@@ -13,6 +13,8 @@ use crate::{NodeAddr, Result};
 struct DrainVersion {
     logical_time: u64,
     drained: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    closes_ingress: bool,
 }
 
 pub(super) fn drain_key(node: NodeAddr) -> String {
@@ -42,12 +44,18 @@ impl NodeView {
         if let Some(node) = key.strip_prefix(record::DRAIN_PREFIX) {
             let holder = node.parse().ok().and_then(|node| self.roster.holder(node));
             self.set_drain_record(key, holder.and_then(|_| self.latest_drain(key)));
+            self.records.ingress.has_changed = true;
         }
     }
 
     pub(super) fn is_drained(&self, node: NodeAddr) -> bool {
         self.drain_version(node)
             .is_some_and(|version| version.drained)
+    }
+
+    pub(super) fn has_closed_ingress(&self, node: NodeAddr) -> bool {
+        self.drain_version(node)
+            .is_some_and(|version| version.closes_ingress)
     }
 }
 
@@ -61,18 +69,28 @@ impl Cluster {
     /// [`NotFound`](crate::ErrorKind::NotFound) if the node is not in the cluster. After an error of the store, the change applies, but a
     /// power failure can undo it.
     pub async fn drain(&self, node: NodeAddr) -> Result<()> {
-        self.set_drained(node, true).await
+        self.set_drained(node, true, false).await
     }
 
-    /// Returns a node's instances to lookups. A second call does nothing.
+    /// Same as [`drain`](Self::drain), and the node also stops accepting the ports of ingress. Its published ports stay open.
+    ///
+    /// A node of version 0.1.3 is only drained. A later `drain` leaves the ports closed.
+    ///
+    /// # Errors
+    /// Same as [`drain`](Self::drain).
+    pub async fn drain_and_close_ingress(&self, node: NodeAddr) -> Result<()> {
+        self.set_drained(node, true, true).await
+    }
+
+    /// Returns a node's instances to lookups, and opens its ports of ingress. A second call does nothing.
     ///
     /// # Errors
     /// Same as [`drain`](Self::drain).
     pub async fn undrain(&self, node: NodeAddr) -> Result<()> {
-        self.set_drained(node, false).await
+        self.set_drained(node, false, false).await
     }
 
-    async fn set_drained(&self, node: NodeAddr, drained: bool) -> Result<()> {
+    async fn set_drained(&self, node: NodeAddr, drained: bool, closes_ingress: bool) -> Result<()> {
         {
             let mut view = self.node.view();
             // A stopped node is only in the roster.
@@ -81,14 +99,18 @@ impl Cluster {
             }
             view.check_can_share()?;
             let current = view.drain_version(node);
-            if current.is_some_and(|current| current.drained) != drained {
+            if view.is_drained(node) != drained
+                || (closes_ingress && !view.has_closed_ingress(node))
+            {
                 let last = current.map(|current| current.logical_time);
                 let version = DrainVersion {
                     logical_time: record::next_logical_time(last),
                     drained,
+                    closes_ingress,
                 };
                 view.set_drain_record(&drain_key(node), Some(version));
                 view.shared.pending.insert(drain_key(node));
+                view.records.ingress.has_changed = true;
             }
         }
         self.node.commit_shared_records().await

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::app_records::AppRecords;
 use super::health::CheckScheduler;
 use super::ingress::IngressState;
-use super::ipam::{AllocatorState, ClaimState, FixedAddresses, SubnetStock};
+use super::ipam::{AllocatorState, ClaimState, FixedAddresses, Restarts, SubnetStock};
 use super::local_containers::LocalContainers;
 use super::networks::BindingState;
 use super::reconcile::SharedState;
@@ -69,6 +69,7 @@ pub(super) struct NodeView {
     pub(super) fixed_addresses: FixedAddresses,
     /// See [`Cluster::prefer_addresses`](super::Cluster::prefer_addresses).
     pub(super) preferred_addresses: Weak<parking_lot::Mutex<Vec<AppAddr>>>,
+    pub(super) restarts: Restarts,
     pub(super) subnets: SubnetStock,
     pub(super) bindings: BindingState,
     pub(super) shared: SharedState,
@@ -87,9 +88,20 @@ impl NodeView {
         match change {
             Change::Stale => self.containers_stale = true,
             Change::Fresh => self.containers_stale = false,
-            Change::Snapshot(containers) => self.containers.replace_all(containers),
-            Change::Upsert(name, container) => self.containers.insert(name, container),
-            Change::Removed(name) => drop(self.containers.remove(&name)),
+            Change::Snapshot(containers) => {
+                for container in containers.values() {
+                    self.restarts.note_container(container);
+                }
+                self.containers.replace_all(containers);
+            }
+            Change::Upsert(name, container) => {
+                self.restarts.note_container(&container);
+                self.containers.insert(name, container);
+            }
+            Change::Removed(name) => {
+                self.restarts.note_removal(&name);
+                self.containers.remove(&name);
+            }
         }
     }
 

@@ -38,6 +38,9 @@ pub struct NodeStatus {
     pub round_trip: Option<Duration>,
     /// The MTU of the path to the node, in bytes, if it is less than the MTU of the overlay.
     pub path_mtu: Option<u16>,
+    /// See [`PeerStatus::loss_percent`](crate::overlay::PeerStatus::loss_percent).
+    #[serde(default)]
+    pub loss_percent: u8,
     /// Whether the node is drained. Lookups do not return its instances.
     #[serde(default)]
     pub drained: bool,
@@ -89,6 +92,7 @@ impl Cluster {
                     connection: peer.map(|peer| peer.state),
                     round_trip: responding.and_then(|peer| peer.round_trip),
                     path_mtu: peer.and_then(|peer| peer.path_mtu),
+                    loss_percent: responding.map_or(0, |peer| peer.loss_percent),
                     drained: view.is_drained(member.node),
                     labels: view.labels(member.node),
                     resources: view.resources(member.node),

@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::endpoint_socket::{create_private_directory, follow_permissions, listen};
+use super::endpoint_threads::EndpointThreads;
 use super::tls_port::{ConnectionHandler, TlsPort};
 use crate::agent::descriptor_store::{DescriptorStore, HeldDescriptor};
 use crate::dns::ClusterDns;
@@ -33,6 +34,7 @@ pub(crate) struct EndpointSubsystem {
     dns: Arc<ClusterDns>,
     descriptors: DescriptorStore,
     running: Mutex<Option<RunningEndpoint>>,
+    threads: Mutex<EndpointThreads>,
 }
 
 #[derive(Debug)]
@@ -61,6 +63,7 @@ impl EndpointSubsystem {
             dns,
             descriptors,
             running: Mutex::default(),
+            threads: Mutex::default(),
         }
     }
 
@@ -93,16 +96,20 @@ impl Subsystem for EndpointSubsystem {
         let cluster = context.cluster.upgrade();
         let cluster = cluster
             .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is still starting"))?;
-        let (node, peers) = (cluster.local_node(), Arc::clone(&self.port));
-        let endpoint =
-            Endpoint::start_with(cluster, peers, self.config.clone(), self.options.clone());
-        let endpoint = Arc::new(endpoint.await?);
-        let (mut tasks, served) = (JoinSet::new(), Arc::clone(&endpoint));
-        let serve: ConnectionHandler = Arc::new(move |stream| {
-            served.serve(stream);
-            Box::pin(async { Ok(()) })
-        });
-        tasks.spawn_boxed(self.port.listen(node, serve).await?);
+        let (node, port) = (cluster.local_node(), Arc::clone(&self.port));
+        let (config, options) = (self.config.clone(), self.options.clone());
+        let start = async move {
+            let endpoint = Endpoint::start_with(cluster, Arc::clone(&port) as _, config, options);
+            let endpoint = Arc::new(endpoint.await?);
+            let (mut tasks, served) = (JoinSet::new(), Arc::clone(&endpoint));
+            let serve: ConnectionHandler = Arc::new(move |stream| {
+                served.serve(stream);
+                Box::pin(async { Ok(()) })
+            });
+            tasks.spawn_boxed(port.listen(node, serve).await?);
+            Ok((endpoint, tasks))
+        };
+        let (endpoint, mut tasks) = self.threads.lock().await.run(start).await?;
         let mounted = &self.config.socket;
         create_private_directory(mounted)
             .map_err(file_error("create the directory of", mounted))?;

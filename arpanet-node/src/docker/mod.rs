@@ -5,6 +5,7 @@ pub(crate) mod certificates;
 mod deployments;
 pub(crate) mod endpoint;
 mod endpoint_socket;
+mod endpoint_threads;
 pub(crate) mod network_driver;
 pub(crate) mod observer;
 mod published_ports;

@@ -4,6 +4,9 @@ use std::path::PathBuf;
 
 use crate::state::paths::Paths;
 
+/// The directory in which the cluster endpoint stores what other nodes have.
+const INVENTORIES: &str = "endpoint-nodes";
+
 /// Files and directories that did not exist before the start.
 #[derive(Debug)]
 pub struct CreatedFiles(Vec<PathBuf>);
@@ -20,6 +23,7 @@ impl CreatedFiles {
             paths.driver_journal(),
             paths.engine_networks_file(),
             paths.state_dir().join("endpoint.json"),
+            paths.state_dir().join(INVENTORIES),
             paths.state_dir().join("endpoint-tags.json"),
             paths.state_dir().join("endpoint-recreations.json"),
             paths.docker_client().directory().to_owned(),
@@ -60,7 +64,9 @@ impl CreatedFiles {
             let Ok(metadata) = path.symlink_metadata() else {
                 continue;
             };
-            let removed = if path == paths.consul_dir() || path == paths.docker_client().directory()
+            let removed = if path == paths.consul_dir()
+                || path.ends_with(INVENTORIES)
+                || path == paths.docker_client().directory()
             {
                 // These contain only files of this start, and Consul has been stopped.
                 std::fs::remove_dir_all(&path)

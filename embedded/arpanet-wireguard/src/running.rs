@@ -188,6 +188,7 @@ impl RunningTransport for RunningWireGuard {
                     .and_then(|status| status.endpoint)
                     .or(peer.endpoint);
                 status.last_handshake = last_handshake;
+                status.loss_percent = ping_status.loss_percent();
                 status.round_trip = ping_status.round_trip().filter(|_| is_up);
                 status
             })

@@ -29,7 +29,7 @@ pub use connection::Netlink;
 pub use conntrack::TrackedConnection;
 pub use ipv6::Ipv6Blackhole;
 pub use link::{Link, MacAddr, VethEnd, container_bridges};
-pub use listeners::listening_sockets;
+pub use listeners::{established_connections, has_udp_sockets, listening_sockets};
 pub use monitor::ChangeMonitor;
 pub use namespace::Namespace;
 pub use port::{

@@ -1,4 +1,4 @@
-//! Lists the sockets that wait for clients.
+//! Lists the sockets of a network namespace.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
@@ -12,6 +12,7 @@ use crate::{TransportProtocol, netfilter};
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// Size of `struct nlmsghdr` and `struct inet_diag_req_v2`.
 const REQUEST_BYTES: u32 = 72;
+const TCP_ESTABLISHED: u8 = 1;
 const TCP_LISTEN: u8 = 10;
 /// The state of a UDP socket that is not connected.
 const TCP_CLOSE: u8 = 7;
@@ -25,61 +26,78 @@ pub fn listening_sockets(transport: TransportProtocol) -> Vec<SocketAddrV4> {
         TransportProtocol::Tcp => TCP_LISTEN,
         TransportProtocol::Udp => TCP_CLOSE,
     };
+    let sockets = list(transport, 1 << state).into_iter();
+    sockets.map(|(local, _)| local).collect()
+}
+
+/// Returns the local and the remote IPv4 address of each established TCP connection in the calling thread's network namespace.
+#[must_use]
+pub fn established_connections() -> Vec<(SocketAddrV4, SocketAddrV4)> {
+    list(TransportProtocol::Tcp, 1 << TCP_ESTABLISHED)
+}
+
+/// Whether the calling thread's network namespace has a UDP socket that can send to other hosts over IPv4.
+#[must_use]
+pub fn has_udp_sockets() -> bool {
+    let sockets = list(TransportProtocol::Udp, u32::MAX);
+    sockets.iter().any(|(local, _)| !local.ip().is_loopback())
+}
+
+/// The local and the remote address of a socket.
+type Ends = (SocketAddrV4, SocketAddrV4);
+
+/// `states` has a bit for each selected state.
+fn list(transport: TransportProtocol, states: u32) -> Vec<Ends> {
     let families = [libc::AF_INET, libc::AF_INET6].into_iter();
     let sockets = families.flat_map(|family| {
         // The table costs time for each connection of the machine, but needs no kernel module.
-        query(transport, family, state).unwrap_or_else(|_| read_table(transport, family, state))
+        query(transport, family, states).unwrap_or_else(|_| read_table(transport, family, states))
     });
     sockets.collect()
 }
 
 /// Uses sock_diag(7).
-fn query(transport: TransportProtocol, family: i32, state: u8) -> io::Result<Vec<SocketAddrV4>> {
+fn query(transport: TransportProtocol, family: i32, states: u32) -> io::Result<Vec<Ends>> {
     let mut request = Vec::from(REQUEST_BYTES.to_ne_bytes());
     request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     request.extend((NLM_F_REQUEST | NLM_F_DUMP).to_ne_bytes());
     request.extend([0; 8]);
     request.extend([family as u8, transport.number(), 0, 0]);
-    request.extend((1_u32 << state).to_ne_bytes());
+    request.extend(states.to_ne_bytes());
     request.resize(REQUEST_BYTES as usize, 0);
     let length = if family == libc::AF_INET { 4 } else { 16 };
-    // `struct inet_diag_sockid` starts with both ports and the local address.
-    let parse = |id: &[u8]| {
-        to_socket(
-            id.get(4..4 + length)?,
-            u16::from_be_bytes(*id.first_chunk()?),
-        )
+    // `struct inet_diag_sockid` starts with both ports, and both addresses of 16 bytes each.
+    let parse = |id: &[u8], end: usize| {
+        let port = u16::from_be_bytes(*id.get(2 * end..)?.first_chunk()?);
+        to_socket(id.get(4 + 16 * end..)?.get(..length)?, port)
     };
     let (socket, mut sockets) = (Socket::new(NETLINK_SOCK_DIAG)?, Vec::new());
-    netfilter::query_on(&socket, &request, |id| sockets.extend(parse(id)))?;
+    let add = |id: &[u8]| sockets.extend(parse(id, 0).zip(parse(id, 1)));
+    netfilter::query_on(&socket, &request, add)?;
     Ok(sockets)
 }
 
 /// Uses `/proc/net`, whose addresses consist of 32-bit words in the host's byte order.
-fn read_table(transport: TransportProtocol, family: i32, state: u8) -> Vec<SocketAddrV4> {
+fn read_table(transport: TransportProtocol, family: i32, states: u32) -> Vec<Ends> {
     let version = if family == libc::AF_INET { "" } else { "6" };
     let table = std::fs::read_to_string(format!("/proc/thread-self/net/{transport}{version}"));
-    let parse = |line: &str| {
-        let mut fields = line.split_whitespace();
-        let (address, port) = fields.nth(1)?.split_once(':')?;
-        u8::from_str_radix(fields.nth(1)?, 16)
-            .ok()
-            .filter(|it| *it == state)?;
+    let parse_end = |text: &str| {
+        let (address, port) = text.split_once(':')?;
         let mut ip = Vec::new();
         for start in (0..address.len()).step_by(8) {
-            ip.extend(
-                u32::from_str_radix(address.get(start..start + 8)?, 16)
-                    .ok()?
-                    .to_ne_bytes(),
-            );
+            let word = u32::from_str_radix(address.get(start..start + 8)?, 16);
+            ip.extend(word.ok()?.to_ne_bytes());
         }
         to_socket(&ip, u16::from_str_radix(port, 16).ok()?)
     };
-    table
-        .unwrap_or_default()
-        .lines()
-        .filter_map(parse)
-        .collect()
+    let parse = |line: &str| {
+        let mut fields = line.split_whitespace().skip(1);
+        let ends = (parse_end(fields.next()?)?, parse_end(fields.next()?)?);
+        let state = u32::from_str_radix(fields.next()?, 16).ok()?;
+        (states.checked_shr(state)? & 1 == 1).then_some(ends)
+    };
+    let table = table.unwrap_or_default();
+    table.lines().filter_map(parse).collect()
 }
 
 fn to_socket(ip: &[u8], port: u16) -> Option<SocketAddrV4> {
@@ -102,14 +120,19 @@ mod tests {
     fn lists_the_sockets_that_wait_for_clients() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let udp = UdpSocket::bind("0.0.0.0:0").unwrap();
-        let is_listed = |transport, state, addr: SocketAddr| {
+        let is_listed = |transport, state: u8, addr: SocketAddr| {
             // The kernel can skip a socket while other tests close theirs.
             let has = |list: &dyn Fn() -> Vec<SocketAddrV4>| {
                 (0..3).flat_map(|_| list()).any(|it| addr == it.into())
             };
             [
                 has(&|| listening_sockets(transport)),
-                has(&|| read_table(transport, libc::AF_INET, state)),
+                has(&|| {
+                    read_table(transport, libc::AF_INET, 1 << state)
+                        .iter()
+                        .map(|ends| ends.0)
+                        .collect()
+                }),
             ]
         };
         let addr = server.local_addr().unwrap();

@@ -9,6 +9,7 @@ use futures_util::future::OptionFuture;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
+use crate::lost_addresses;
 use crate::path_mtu::probe_paths;
 use crate::peer_monitor::PING_INTERVAL;
 use crate::transport::RunningTransport;
@@ -31,6 +32,10 @@ impl BackgroundTasks {
             spawn_boxed(delete_stale_routes(Arc::downgrade(transport))),
             spawn_boxed(repair_host(Arc::downgrade(transport))),
             spawn_boxed(probe_paths(Arc::downgrade(transport))),
+            spawn_boxed(lost_addresses::watch_nodes(Arc::downgrade(transport))),
+            spawn_boxed(lost_addresses::probe_after_changes(Arc::downgrade(
+                transport,
+            ))),
         ])
     }
 

@@ -12,6 +12,7 @@ mod host_routing;
 mod ingress;
 mod leak_guard;
 mod link_alias;
+mod lost_addresses;
 mod overlay;
 mod path_mtu;
 mod peer_monitor;

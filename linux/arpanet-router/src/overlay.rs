@@ -10,8 +10,8 @@ use arpanet_core::blocking::run_blocking;
 use arpanet_core::ingress::{IngressPlan, PublicPort};
 use arpanet_core::network::HostPrefix;
 use arpanet_core::overlay::{
-    Announcement, AttachAddr, Attachment, ContainerEndpoint, EndpointLink, NetNamespace, Overlay,
-    OverlayCapabilities, PeerSpec, PeerStatus,
+    AddressLoss, Announcement, AttachAddr, Attachment, ContainerEndpoint, EndpointLink,
+    NetNamespace, Overlay, OverlayCapabilities, PeerSpec, PeerStatus,
 };
 use arpanet_core::{
     AppAddr, AppNet, ContainerName, EndpointId, Error, ErrorKind, NodeAddr, Result, SystemSubnet,
@@ -50,6 +50,11 @@ impl<S: RunningTransport> RunningOverlay<S> {
     async fn stop_transport(&mut self) -> Result<()> {
         self.is_stopping = true;
         self.tasks.stop().await;
+        // No process would end the resets when a node returns.
+        self.transport
+            .router()
+            .set_lost_addresses(&BTreeMap::new())
+            .await;
         self.transport.router().finish_guard_update().await;
         // Waits for a write of a cancelled task, which keeps the file locked.
         self.transport.router().undo_log.savepoint().await;
@@ -377,6 +382,14 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
     async fn set_redirects(&self, redirects: &BTreeMap<Ipv4Addr, AppAddr>) -> Result<()> {
         self.run_operation("redirect addresses", async |transport| {
             transport.router().set_redirects(redirects).await;
+            Ok(())
+        })
+        .await
+    }
+
+    async fn set_lost_addresses(&self, losses: &BTreeMap<AppAddr, AddressLoss>) -> Result<()> {
+        self.run_operation("reset lost connections", async |transport| {
+            transport.router().set_lost_addresses(losses).await;
             Ok(())
         })
         .await

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_netlink::Namespace;
+use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::Pinger;
 
@@ -15,6 +16,11 @@ use crate::Pinger;
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// Consecutive unanswered pings after which a peer is unreachable.
 const MAX_UNANSWERED_PINGS: u32 = 3;
+/// The number of pings that measure the loss of a peer which has left one unanswered. They are sent over half a second.
+const BURST_PINGS: u8 = 20;
+const BURST_INTERVAL: Duration = Duration::from_millis(25);
+/// If this host's own link loses packets, some peers suffice to show that.
+const MAX_BURSTS: usize = 8;
 /// Interval of pings while a caller waits for a peer.
 const WAIT_PING_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -30,6 +36,10 @@ pub struct PeerMonitor<P> {
 pub struct PingStatus {
     round_trip: Option<Duration>,
     unanswered: u32,
+    /// Whether the next round measures the loss.
+    is_suspect: bool,
+    /// The lost pings of the last bursts, the latest first. A burst without any reply is an outage, and counts as 0.
+    losses: [u8; 3],
 }
 
 impl PingStatus {
@@ -51,6 +61,17 @@ impl PingStatus {
         self.round_trip.is_some() && !self.is_unreachable()
     }
 
+    /// Returns the share of lost pings if each of the last three measurements has lost some, and else 0.
+    #[must_use]
+    pub fn loss_percent(&self) -> u8 {
+        let lost: usize = self.losses.iter().copied().map(usize::from).sum();
+        let percent = 100 * lost / (self.losses.len() * usize::from(BURST_PINGS));
+        match self.losses.contains(&0) {
+            true => 0,
+            false => percent as u8,
+        }
+    }
+
     /// Whether a new connection attempt makes sense: one to three pings are unanswered. Later, the transport's own retries
     /// suffice.
     #[must_use]
@@ -63,11 +84,22 @@ impl PingStatus {
             Some(_) => Self {
                 round_trip,
                 unanswered: 0,
+                is_suspect: self.is_suspect || self.unanswered > 0,
+                ..self
             },
             None => Self {
                 unanswered: self.unanswered.saturating_add(1),
                 ..self
             },
+        }
+    }
+
+    const fn with_burst(self, lost: u8) -> Self {
+        let lost = lost % BURST_PINGS;
+        Self {
+            is_suspect: lost > 0,
+            losses: [lost, self.losses[0], self.losses[1]],
+            ..self
         }
     }
 }
@@ -129,19 +161,38 @@ impl<P: Clone> PeerMonitor<P> {
 
     /// Pings all peers once, for at most 2 s, and returns those that did not reply.
     pub async fn ping_all(&self) -> Vec<(P, PingStatus)> {
-        let nodes: Vec<NodeAddr> = self.peers().keys().copied().collect();
-        let mut pings: FuturesUnordered<_> = nodes
-            .into_iter()
-            .map(
-                |node| async move { (node, self.pinger.ping(node.overlay(), PING_INTERVAL).await) },
-            )
-            .collect();
+        let peers = self.all();
+        let suspects = peers.iter().filter(|(_, (_, status))| status.is_suspect);
+        let suspects = &Vec::from_iter(suspects.map(|(node, _)| *node).take(MAX_BURSTS));
+        let ping = |node: NodeAddr| async move {
+            match suspects.contains(&node) {
+                true => (node, self.measure_loss(node).await),
+                false => (node, self.pinger.ping(node.overlay(), PING_INTERVAL).await),
+            }
+        };
+        let mut pings: FuturesUnordered<_> = peers.keys().copied().map(ping).collect();
         let mut unanswered = Vec::new();
         while let Some((node, round_trip)) = pings.next().await {
             let recorded = self.record_ping(node, round_trip);
             unanswered.extend(recorded.filter(|_| round_trip.is_none()));
         }
         unanswered
+    }
+
+    /// Sends a burst of pings, and returns the round trip of the first one with a reply.
+    async fn measure_loss(&self, node: NodeAddr) -> Option<Duration> {
+        let pings = (0..BURST_PINGS).map(|number| async move {
+            let delay = BURST_INTERVAL * number.into();
+            sleep(delay).await;
+            self.pinger
+                .ping(node.overlay(), PING_INTERVAL - delay)
+                .await
+        });
+        let replies = Vec::from_iter(join_all(pings).await.into_iter().flatten());
+        if let Some((_, status)) = self.peers().get_mut(&node) {
+            *status = status.with_burst(BURST_PINGS - replies.len() as u8);
+        }
+        replies.first().copied()
     }
 
     fn record_ping(&self, node: NodeAddr, round_trip: Option<Duration>) -> Option<(P, PingStatus)> {
@@ -183,6 +234,21 @@ impl<P: Clone> PeerMonitor<P> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reports_only_a_loss_that_persists() {
+        let percent = |bursts: &[u8]| {
+            let add = |status: PingStatus, lost: &u8| status.with_burst(*lost);
+            bursts
+                .iter()
+                .fold(PingStatus::default(), add)
+                .loss_percent()
+        };
+        assert_eq!(percent(&[6, 5, 7]), 30);
+        assert_eq!(percent(&[6, 5]), 0);
+        assert_eq!(percent(&[6, 5, 7, 0]), 0);
+        assert_eq!(percent(&[6, BURST_PINGS, 7]), 0);
+    }
 
     #[test]
     fn is_up_until_three_pings_are_unanswered() {

@@ -192,7 +192,7 @@ fn parse_reply(packet: &[u8], identifier: u16) -> Option<u16> {
 }
 
 /// Computes the Internet checksum (RFC 1071).
-fn checksum(bytes: &[u8; HEADER_LEN]) -> u16 {
+pub(crate) fn checksum(bytes: &[u8]) -> u16 {
     let sum: u32 = bytes
         .chunks_exact(2)
         .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])))

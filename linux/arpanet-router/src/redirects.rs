@@ -8,10 +8,10 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::overlay::AttachAddr;
 use arpanet_core::{AppAddr, ContainerName, Result};
-use arpanet_netlink::Namespace;
 use arpanet_netlink::TransportProtocol::{Tcp, Udp};
 use arpanet_netlink::nftables::Statement::{Accept, Destination, Differs, Dnat, Equals};
 use arpanet_netlink::nftables::{Field, Hook, Table};
+use arpanet_netlink::{Namespace, has_udp_sockets};
 use futures_util::{StreamExt, stream};
 
 use crate::container_links::{find_container_end, link_name};
@@ -20,8 +20,8 @@ use crate::router::Router;
 const TABLE_NAME: &str = "arpanet2-redirects";
 const CHAIN_NAME: &str = "nat-output-0";
 const DSTNAT: i32 = -110;
-const TCP_SYN: u8 = 2;
-const TCP_ACK: u8 = 16;
+pub(crate) const TCP_SYN: u8 = 2;
+pub(crate) const TCP_ACK: u8 = 16;
 const CONCURRENT_UPDATES: usize = 8;
 
 /// Current addresses by former ones.
@@ -66,14 +66,19 @@ impl Router {
         earlier: Option<Redirects>,
         redirects: Redirects,
     ) -> Result<()> {
-        let Some(router_end) = self.router_net.link(&link_name(ip)).await? else {
+        let Some(namespace) = self.container_namespace(ip).await? else {
             return Ok(());
         };
-        let Some((container_net, _)) = find_container_end(&router_end).await? else {
-            return Ok(());
-        };
-        let namespace = container_net.namespace().clone();
         run_blocking(move || install(&namespace, &earlier.unwrap_or_default(), &redirects)).await
+    }
+
+    /// Returns the network namespace of the attached container with this address, unless that has ended.
+    pub(crate) async fn container_namespace(&self, ip: Ipv4Addr) -> Result<Option<Namespace>> {
+        let Some(router_end) = self.router_net.link(&link_name(ip)).await? else {
+            return Ok(None);
+        };
+        let container_end = find_container_end(&router_end).await?;
+        Ok(container_end.map(|(container_net, _)| container_net.namespace().clone()))
     }
 }
 
@@ -100,6 +105,10 @@ fn install(namespace: &Namespace, earlier: &Redirects, redirects: &Redirects) ->
         return Ok(());
     }
     table.update(namespace)?;
+    // The kernel reads the connections of all namespaces for this deletion.
+    if !namespace.run(has_udp_sockets)? {
+        return Ok(());
+    }
     // A UDP flow has no end, so it follows at once.
     namespace.delete_connections(|flow| {
         let ip = flow.destination.ip();

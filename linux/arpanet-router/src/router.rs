@@ -15,6 +15,7 @@ use tokio::sync::Mutex;
 
 use crate::config::RouterConfig;
 use crate::ingress::IngressState;
+use crate::lost_addresses::LostAddresses;
 use crate::routing_state::RoutingState;
 use crate::uplink::{Uplink, UplinkKind, uplink_mac_address};
 use crate::{claims, container_links, host_policy, host_routing, routing_policy};
@@ -38,6 +39,7 @@ pub struct Router {
     /// Is locked before `state`.
     pub(crate) ingress: Mutex<IngressState>,
     pub(crate) state: Mutex<RoutingState>,
+    pub(crate) lost: LostAddresses,
     /// Orders the changes of nftables, which continue after a cancellation.
     pub(crate) table_updates: SerialExecutor,
 }
@@ -78,6 +80,7 @@ impl Router {
             undo_log,
             ingress: Mutex::default(),
             state: Mutex::new(state),
+            lost: LostAddresses::default(),
             table_updates: SerialExecutor::default(),
         };
         router

@@ -52,7 +52,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Starts the endpoint of a node whose discovery is running. Does not wait for the engine.
+    /// Starts the endpoint of a node whose discovery is running. Does not wait for the engine. Its tasks run on the current Tokio runtime.
     ///
     /// `peers` connects to the endpoints of other nodes, which pass these connections to [`serve`](Self::serve).
     ///
@@ -95,6 +95,7 @@ impl Endpoint {
             is_hidden: options.is_hidden.unwrap_or_else(|| watch::channel(false).1),
             host,
             tasks: TaskTracker::new(),
+            runtime: tokio::runtime::Handle::current(),
             stopped: stopped.clone(),
             cluster,
             config,

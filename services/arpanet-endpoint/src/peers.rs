@@ -14,6 +14,7 @@ use crate::images::{
     Share, local, origin, registry, require, transfer,
 };
 use crate::inventory::applications::KnownData;
+use crate::inventory::last_seen::ListLastSeen;
 use crate::services::addresses::{self, TakeTurn};
 use crate::services::builder::{self, NoteHook, Remember};
 use crate::services::ports::{self, StartAtHome};
@@ -23,6 +24,8 @@ use crate::services::relocation::standby::{self, DiscardRecipe, HasRecipe, Store
 use crate::services::relocation::transfer::{
     BeginTransfer, Fetch, HasEnded, Install, MeasureDisk, Reserve, source, target,
 };
+use crate::services::replacement::launch::Launch;
+use crate::services::replacement::members::{self, Rename};
 use crate::services::replacement::readiness::{self, IsMarkedReady, Verify};
 use crate::services::replacement::retirement::{self, ConfirmHandover, Retire};
 use crate::services::replacement::sockets::{self, ListListeners};
@@ -65,6 +68,7 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
     dispatch! { request;
         Lock(lock) => site.grant(lock).await,
         Refresh(refresh) => inventories.refresh_on_request(refresh).await?,
+        ListLastSeen(_) => inventories.last_seen(),
         KnownData(KnownData { node }) => inventories.known_data(node),
 
         InspectImage(InspectImage { name }) => local::inspect(images, &name).await?,
@@ -95,10 +99,12 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
         ReleaseKeepers(_) => site.complete(standby::release_unneeded(own_inventories)).await?,
 
         ListListeners(ListListeners { container }) => sockets::listeners(site, &container).await?,
+        Launch(Launch { plan }) => plan.apply(inventories, &site.local).await,
+        Rename(Rename { renamings }) => site.complete(async move { members::apply_renamings(&own_inventories.site.local, renamings).await }).await,
         Verify(verify) => readiness::verify_here(site, verify).await?,
         IsMarkedReady(IsMarkedReady { container }) => site.cluster.is_marked_ready(&container),
         ConfirmHandover(handover) => retirement::confirm_handover(site, handover).await?,
-        Retire(Retire { container }) => retirement::retire(site, &container).await?,
+        Retire(Retire { container }) => retirement::retire(inventories, &container).await?,
 
         ListResidents(ListResidents { volumes }) => recipe::residents(services, volumes).await?,
         SendContainer(send) => moves::send(services, send).await?,

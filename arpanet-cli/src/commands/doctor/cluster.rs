@@ -30,6 +30,7 @@ pub(super) async fn findings(context: &CommandContext) -> Vec<Finding> {
                 ProblemKind::NodesDown
                 | ProblemKind::NodesDisconnected
                 | ProblemKind::CatalogStale
+                | ProblemKind::EngineFailing
                 | ProblemKind::Duplicate => Finding::fail(CHECK, message, hint),
                 _ => Finding::note(CHECK, message, hint),
             }

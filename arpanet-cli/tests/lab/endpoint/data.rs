@@ -31,7 +31,7 @@ fn forget_reset_and_restore_name_the_data_that_they_give_up() {
     lab.kill_agent("node2");
     lab.shell(
         "node2",
-        "docker rm -f blog; docker volume rm posts; rm /var/lib/arpanet2/endpoint.json",
+        "docker rm -f blog; docker volume rm posts; rm -r /var/lib/arpanet2/endpoint*",
     );
     let output = lab.try_arpanet2("node2", &format!("restore --force {}", backup.display()));
     assert!(output.is_success(), "{output:?}");

@@ -3,8 +3,10 @@
 mod data;
 mod failures;
 mod fake_engine;
+mod lost_servers;
 mod requested_settings;
 mod routing;
+mod sick_hosts;
 mod successors;
 
 use crate::test_lab::{DOCKER, ProcessOutput, TestLab, assert_contains};

@@ -103,3 +103,29 @@ fn connections_follow_the_healthy_instances() {
         &["no instance is healthy", "b2 on node 0.2", "unreachable"],
     );
 }
+
+#[arpanet_live::needs(docker)]
+#[test]
+fn a_drain_closes_the_ports_of_its_node_on_request() {
+    let lab = start_cluster(4);
+    let (outside, _server) = (
+        lab.namespace("node4"),
+        start_instance(&lab, "node2", "a2", ""),
+    );
+    wait_for_greetings(&outside, TCP, &[&seen("a2")]);
+    assert_contains(
+        &lab.arpanet2("node2", "drain node1 --close-ingress"),
+        &["are closed"],
+    );
+    let is_refused = || {
+        connect(&outside, TCP)
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+    };
+    wait_for_eq(true, is_refused);
+    lab.arpanet2("node2", "drain node1");
+    lab.restart_agent("node1");
+    assert!(is_refused());
+    assert_eq!(greeting(&outside, "192.168.8.122:8080"), seen("a2"));
+    lab.arpanet2("node2", "undrain node1");
+    wait_for_greetings(&outside, TCP, &[&seen("a2")]);
+}

@@ -82,7 +82,8 @@ impl NodeView {
             plan.local_instances.insert(record.ip, ports);
         }
         let addresses = accepting_addresses(&self.ingress.labels).unwrap_or_default();
-        if !addresses.is_empty() && !self.ingress.table.is_empty() {
+        if !addresses.is_empty() && !self.ingress.table.is_empty() && !self.has_closed_ingress(node)
+        {
             let is_connected = |node| self.is_connected(node);
             for (port, entry) in &self.ingress.table {
                 plan.ports.insert(*port, entry.targets(node, is_connected));

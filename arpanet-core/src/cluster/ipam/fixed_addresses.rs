@@ -127,6 +127,14 @@ impl NodeView {
         self.fixed_addresses.by_node = Some(by_node);
     }
 
+    /// Whether a container of another host keeps this address.
+    pub(super) fn is_fixed_elsewhere(&self, addr: AppAddr) -> bool {
+        let (block, at) = (addr.net().map(block_of), offset(addr.ip()));
+        let nodes = self.fixed_addresses.by_node.iter().flatten();
+        let mut sets = nodes.filter_map(|(_, blocks)| blocks.get(&block?));
+        sets.any(|set| set.runs_within(at, at).next().is_some())
+    }
+
     /// Adds the addresses of all hosts' containers to `in_use`. Omits the fixed ones of stopped containers if no other address is free.
     pub(super) fn add_container_addresses(&self, net: AppNet, in_use: &mut BTreeSet<Ipv4Addr>) {
         let (block, (first, last)) = (block_of(net), self.assignable_range(net).bounds());

@@ -66,6 +66,6 @@ impl NodeView {
             !matches!(it.state, ContainerState::Exited { .. }) || it.suffix().is_some()
         };
         let containers = self.containers.values().filter(keeps);
-        containers.flat_map(Container::former_addresses)
+        containers.flat_map(|container| self.former_addresses(container))
     }
 }

@@ -103,7 +103,8 @@ impl Cluster {
     /// Reserves an address for a future container: the given one, or any free one of the network.
     ///
     /// No other node can use the address until [`release`](Self::release). A container of this node that requests it takes
-    /// it over. If this node has reserved the address already, nothing changes.
+    /// it over. If only one container has just ended in the network, its address is preferred, because it can be restarting.
+    /// If this node has reserved the address already, nothing changes.
     ///
     /// # Errors
     /// - [`Conflict`](crate::ErrorKind::Conflict) if another node has the address, or the network overlaps another one
@@ -113,6 +114,7 @@ impl Cluster {
     /// After an error, nothing is reserved.
     pub async fn reserve(&self, net: AppNet, ip: Option<Ipv4Addr>) -> Result<AppAddr> {
         let node = &self.node;
+        let is_chosen = ip.is_none();
         let preferred = || Some(node.view().take_preferred_address(net)?.ip());
         let ip = ip.or_else(preferred);
         let request = match ip {
@@ -129,11 +131,16 @@ impl Cluster {
             match &request {
                 NetRequest::Addr(addr) if view.ipam.reserved.contains_key(addr) => (*addr, false),
                 request => {
-                    let addr = view.allocate_reservation(node.addr, request);
+                    let kept = view
+                        .address_for_restart(node.addr, net)
+                        .filter(|_| ip.is_none());
+                    let addr =
+                        kept.map_or_else(|| view.allocate_reservation(node.addr, request), Ok);
                     // The reconciler reports a refusal.
                     let addr = addr.inspect_err(|_| node.wake_reconciler.notify_one())?;
                     let logical_time = view.reservation_time(node.addr, addr);
                     view.ipam.reserved.insert(addr, logical_time);
+                    view.restarts.note_reservation(addr, is_chosen);
                     view.finish_assignment([addr.ip()]);
                     (addr, true)
                 }
@@ -169,6 +176,7 @@ impl Cluster {
     pub async fn release(&self, addr: AppAddr) -> Result<()> {
         let node = &self.node;
         let _guard = node.address_change_lock.lock().await;
+        node.view().restarts.note_release(addr);
         node.release_address(addr).await
     }
 

@@ -165,7 +165,7 @@ pub(crate) fn desired_containers(
                 let logical_time = view.claims.time_of(&container.name, addr)?;
                 let mut claim = Claim::new(addr, local_node, container.name.clone(), logical_time);
                 if !container.is_withheld() && !is_hidden {
-                    let former = container.former_addresses();
+                    let former = view.former_addresses(container);
                     let former = former.filter(|it| it.net() == addr.net() && *it != addr);
                     claim.former_addresses = former.map(AppAddr::ip).collect();
                 }

@@ -188,6 +188,7 @@ impl NodeInner {
         }
         sources.apply_pending(self);
         self.view().adopt_reservations(self.addr);
+        self.view().adopt_last_runs(self.addr);
         // Stops the health checks when the task ends or startup is cancelled.
         let check_runner = self.spawn_check_runner();
         let mut reported = KnownProblems::default();

@@ -8,6 +8,7 @@ mod external_containers;
 mod fixed_addresses;
 mod health;
 mod ingress;
+mod lost_addresses;
 mod ranges;
 mod redirects;
 mod refusals;
@@ -71,6 +72,7 @@ pub(crate) struct AppliedState {
     ingress: AppliedIngress,
     redirects: redirects::AppliedRedirects,
     refusals: refusals::AppliedRefusals,
+    lost: lost_addresses::LostAddresses,
     /// The published ranges and their records.
     pub(crate) published_ranges: Option<OwnedRanges>,
     pub(crate) range_records: BTreeMap<String, Bytes>,
@@ -136,6 +138,9 @@ impl NodeInner {
         let mut report = ReconcileReport::default();
         report.add_result(self.store_shared_records());
         self.collect_changes(&mut applied);
+        // An address must get no resets when it gets its route.
+        self.reconcile_lost_addresses(&mut applied.lost, &mut report)
+            .await;
         self.reconcile_peers(&mut applied, &mut report).await;
         report.add_result(self.reconcile_fixed_addresses(&mut applied).await);
         self.reconcile_ranges(&mut applied, &mut report).await;

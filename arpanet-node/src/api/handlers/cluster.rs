@@ -1,10 +1,10 @@
 //! Nodes of the cluster, and the end of the agent.
 
-use arpanet_client::{ErrorReport, NodeDetails, NodeLinks, Shutdown};
+use arpanet_client::{DrainQuery, ErrorReport, NodeDetails, NodeLinks, Shutdown};
 use arpanet_core::cluster::{LabelChanges, NodeLabels, RemovalReport};
 use arpanet_core::roster::NodeRef;
 use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result};
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::{Extension, Json};
 use tokio::sync::mpsc;
 
@@ -80,8 +80,13 @@ pub(crate) async fn family_mismatch(State(state): State<NodeParts>) -> Json<Opti
 pub(crate) async fn drain(
     State(cluster): State<Cluster>,
     Path(node): Path<NodeRef>,
+    Query(query): Query<DrainQuery>,
 ) -> ApiResult<()> {
-    cluster.drain(node_address(&cluster, &node).await?).await?;
+    let node = node_address(&cluster, &node).await?;
+    match query.close_ingress {
+        true => cluster.drain_and_close_ingress(node).await?,
+        false => cluster.drain(node).await?,
+    }
     Ok(Json(()))
 }
 

@@ -225,6 +225,12 @@ impl NodeClient {
         self.post(&format!("/v1/nodes/{node}/drain"), &()).await
     }
 
+    /// Same as [`drain`](Self::drain), and the node also stops accepting the ports of ingress, until [`undrain`](Self::undrain).
+    pub async fn drain_and_close_ingress(&self, node: NodeAddr) -> Result<()> {
+        let path = format!("/v1/nodes/{node}/drain?close_ingress=true");
+        self.post(&path, &()).await
+    }
+
     /// Returns the services of a drained node to DNS.
     pub async fn undrain(&self, node: NodeAddr) -> Result<()> {
         self.delete(&format!("/v1/nodes/{node}/drain")).await

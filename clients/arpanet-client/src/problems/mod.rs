@@ -1,6 +1,7 @@
 //! What is wrong with a cluster. The agent applies these rules for `status`, `doctor`, the metrics and the web page.
 
 mod containers;
+mod engines;
 mod nodes;
 mod services;
 
@@ -53,7 +54,7 @@ pub enum ProblemKind {
     NodesDown,
     /// A node has left by `arpanet2 stop`.
     NodesStopped,
-    /// Two nodes are alive, but do not reach each other over the overlay.
+    /// Two nodes are alive, but do not reach each other over the overlay, or lose many packets.
     NodesDisconnected,
     /// The service catalog is unreachable.
     CatalogStale,
@@ -81,6 +82,8 @@ pub enum ProblemKind {
     Failover,
     /// An engine does not remove a container or a volume that is no longer needed.
     RemovalStuck,
+    /// A Docker engine is stopped or frozen, its containerd does not respond, or its disk is full.
+    EngineFailing,
     /// A kind of a later version.
     #[serde(other)]
     Unknown,
@@ -101,6 +104,7 @@ impl ProblemKind {
         Self::Duplicate,
         Self::DeployStuck,
         Self::RemovalStuck,
+        Self::EngineFailing,
     ];
 }
 
@@ -226,6 +230,8 @@ impl ClusterState {
         {
             problems.extend(nodes::of_members(self));
             problems.extend(nodes::of_links(self));
+            problems.extend(nodes::of_packet_loss(self));
+            problems.extend(engines::of_faults(self));
             problems.extend(services::of_duplicates(self));
             problems.extend(services::of_stuck_removals(self));
             problems.extend(services::of_services(self));
@@ -234,6 +240,7 @@ impl ClusterState {
             problems.extend(containers::of_conflicts(self));
             problems.extend(containers::of_failover(self));
             problems.extend(nodes::of_resources(self));
+            problems.extend(engines::of_memory_limits(self));
         }
         problems.sort_by_key(|problem| (problem.level, !problem.degrades));
         problems

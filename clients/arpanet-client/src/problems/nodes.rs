@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::NodeAddr;
+use arpanet_core::application::EngineFault;
 use arpanet_core::cluster::MembershipProblemKind;
 use arpanet_core::discovery::MemberState;
 
@@ -13,6 +14,9 @@ use crate::ListedNode;
 
 /// The percentage of a disk or of the memory from which a host is about to fail.
 const NEARLY_FULL: u128 = 95;
+
+/// The percentage of lost pings from which TCP connections stall.
+const HIGH_LOSS: u8 = 10;
 
 pub(super) fn is_up(node: &ListedNode) -> bool {
     node.state != MemberState::Down
@@ -182,6 +186,27 @@ pub(super) fn of_links(state: &ClusterState) -> Vec<Problem> {
     problems
 }
 
+/// Only this node's own links are measured.
+pub(super) fn of_packet_loss(state: &ClusterState) -> Option<Problem> {
+    let lossy = state
+        .nodes
+        .iter()
+        .filter(|node| node.loss_percent >= HIGH_LOSS);
+    let highest = lossy.clone().map(|node| node.loss_percent).max()?;
+    let addresses = lossy.map(|node| node.listed.address);
+    let names = abbreviate(addresses.clone().map(|node| state.describe(node)), ", ");
+    let local = state.describe(state.details.status.node.address);
+    let message = format!("node {local} loses up to {highest} % of its pings to {names}");
+    let hint = "check the network and the load of these hosts; `arpanet2 status` on the others shows which one is the cause";
+    let problem = Problem::new(ProblemKind::NodesDisconnected, Warning, message, hint);
+    let detail = "Connections between their containers are slow, and can time out.";
+    Some(
+        problem
+            .detail(detail.to_owned())
+            .about(addresses.map(subject)),
+    )
+}
+
 pub(super) fn of_resources(state: &ClusterState) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in state
@@ -209,7 +234,9 @@ pub(super) fn of_resources(state: &ClusterState) -> Vec<Problem> {
                 memory_hint,
             ),
         ] {
-            if u128::from(used) * 100 > u128::from(total) * NEARLY_FULL {
+            let fault = state.applications.engine_faults.get(&address);
+            let is_reported = name == "disk" && fault == Some(&EngineFault::DiskFull);
+            if u128::from(used) * 100 > u128::from(total) * NEARLY_FULL && !is_reported {
                 let message = format!("the {name} of {} is nearly full", state.describe(address));
                 problems.push(
                     Problem::new(ProblemKind::Node, Warning, message, hint)

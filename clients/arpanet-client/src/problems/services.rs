@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::application::{
-    ApplicationService, Cause, DeployKind, DeployState, Duplicate, DuplicateKind, ServiceContainer,
-    ServingState, StuckRemoval,
+    ApplicationService, Cause, DeployKind, DeployState, Duplicate, DuplicateKind, EngineFault,
+    ServiceContainer, ServingState, StuckRemoval,
 };
 use arpanet_core::discovery::{Health, MemberState};
 use arpanet_core::ingress::{IngressStatus, InstanceState};
 
 use super::ProblemLevel::{Failure, Warning};
+use super::engines::is_engine;
 use super::{ClusterState, Problem, ProblemKind, Subject, abbreviate, nodes};
 use crate::{DRAINED_REASON, ListedInstance, ListedService};
 
@@ -221,7 +222,9 @@ fn of_application(
             "bring the node and its engine back; `{deploy}` replaces only containers without data"
         ));
     } else if !unreachable.is_empty() {
-        hints.push("bring the node back, or wait; failover needs a majority of the nodes, and `arpanet2 failover` shows its grace period".to_owned());
+        hints.push(
+            "bring the node back, or wait; `arpanet2 failover` shows the grace period".to_owned(),
+        );
     }
     let containers = failed
         .iter()
@@ -259,10 +262,13 @@ fn of_instances(state: &ClusterState, service: &ListedService) -> Vec<Problem> {
     };
     let failing = Vec::from_iter(instances.iter().filter(|it| is_failing(it)));
     let subject = Subject::new("service", name);
-    let is_engine = |it: &&ListedInstance| it.id.as_str() == format!("{}:docker", it.node);
-    if !failing.is_empty() && failing.iter().all(is_engine) {
+    if !failing.is_empty() && failing.iter().copied().all(is_engine) {
+        let has_no_other_problem = |instance: &&&ListedInstance| {
+            let fault = state.applications.engine_faults.get(&instance.node);
+            fault.is_none_or(|fault| *fault == EngineFault::Stopped)
+        };
         let hint = "on its host, `systemctl status docker` shows its state, and `systemctl start docker` starts it";
-        let problems = failing.iter().map(|instance| {
+        let problems = failing.iter().filter(has_no_other_problem).map(|instance| {
             let message = format!(
                 "the Docker engine of {} does not respond",
                 state.describe(instance.node)

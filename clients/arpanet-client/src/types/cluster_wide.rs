@@ -22,6 +22,9 @@ pub struct NodeDetails {
     pub labels: NodeLabels,
     /// The capacity and use that it has published last.
     pub resources: Option<NodeResources>,
+    /// The share of the responding node's pings that this one leaves unanswered, if their link keeps losing packets. Otherwise 0.
+    #[serde(default)]
+    pub loss_percent: u8,
 }
 
 impl From<NodeStatus> for NodeDetails {
@@ -44,8 +47,19 @@ impl From<NodeStatus> for NodeDetails {
             listed,
             labels: node.labels,
             resources: node.resources,
+            loss_percent: node.loss_percent,
         }
     }
+}
+
+/// The options of the draining of a node.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct DrainQuery {
+    /// Whether the node also stops accepting the ports of ingress.
+    #[serde(default)]
+    pub close_ingress: bool,
 }
 
 /// The overlay connections of one node.

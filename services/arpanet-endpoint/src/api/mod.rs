@@ -14,6 +14,7 @@ mod volumes;
 use std::sync::Arc;
 
 use self::compose::recreations::Recreations;
+use self::containers::exec::{self, Execs};
 use self::containers::lost::StoppedContainers;
 use crate::error::Result;
 use crate::services::Services;
@@ -27,6 +28,7 @@ pub(crate) struct DockerApi {
     pub(crate) services: Arc<Services>,
     recreations: Recreations,
     stopped: StoppedContainers,
+    execs: Execs,
 }
 
 impl DockerApi {
@@ -36,6 +38,7 @@ impl DockerApi {
             services,
             recreations,
             stopped: StoppedContainers::default(),
+            execs: Execs::default(),
         }))
     }
 }
@@ -72,7 +75,7 @@ pub(crate) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
             proxy::forward(site, &found.into_engine()?, request).await
         }
         (_, _, "containers") => containers::route(api, request).await,
-        (_, _, "exec") => containers::route_exec(site, request).await,
+        (_, _, "exec") => exec::route(api, request).await,
         (_, _, "networks") => networks::route(inventories, request).await,
         (_, _, "volumes") => volumes::route(inventories, request).await,
         (_, _, "images") => images::route(&api.services.images, request).await,

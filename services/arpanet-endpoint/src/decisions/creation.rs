@@ -42,7 +42,8 @@ pub(crate) struct Plan {
     pub(crate) volumes: Vec<Volume>,
     /// Whether it needs protection from a prune until its start, because it replaces a container that runs.
     pub(crate) is_kept: bool,
-    /// Whether all nodes must know its data or itself before the client continues, so that a failure of its host cannot hide that.
+    /// Whether all nodes must know its data or itself before the client continues. Otherwise, a failure of its host could hide that,
+    /// and the next list of its project could lack it.
     pub(crate) is_announced: bool,
     pub(crate) predecessor: Predecessor,
     pub(crate) warnings: Vec<String>,
@@ -147,7 +148,7 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
         files,
         volumes: Vec::from_iter(volumes.iter().filter_map(|volume| volume.missing_on(node))),
         is_kept,
-        is_announced: is_kept || has_new_data,
+        is_announced: is_kept || has_new_data || !request.project.is_empty(),
         predecessor: match (lost_predecessor, overlapping) {
             (Some(id), _) => Predecessor::Lost(id),
             (None, Some(id)) => Predecessor::Overlapping(id),

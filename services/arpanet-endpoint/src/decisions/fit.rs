@@ -5,6 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use arpanet_core::application::EngineFault;
 use arpanet_core::cluster::NodeStatus;
 use arpanet_core::{NodeAddr, label};
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,8 @@ use crate::volumes::Disk;
 
 /// The memory that a new container is assumed to use, until its node has reported the real value.
 pub(super) const ASSUMED_MEMORY_BYTES: u64 = 128 << 20;
+
+const HIGH_LOSS_PERCENT: u8 = 10;
 
 /// What a container needs of any node. A node of version 0.1.3 sends only the first two fields.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -131,6 +134,12 @@ impl Host {
     ) -> Vec<Self> {
         let infos = nodes.iter().filter_map(Node::info);
         let runtimes = BTreeSet::from_iter(infos.flat_map(|info| info.runtimes.clone()));
+        let loses_packets = |status: &NodeStatus| status.loss_percent >= HIGH_LOSS_PERCENT;
+        let is_own_link_bad = 2 * statuses
+            .iter()
+            .filter(|status| loses_packets(status))
+            .count()
+            >= statuses.len();
         let describe = |node: &Node| {
             let mut host = Self::new(Candidate::new(node.address, &node.name));
             let address = node.address;
@@ -151,9 +160,14 @@ impl Host {
             host.candidate.labels = status.map(|own| own.labels.clone()).unwrap_or_default();
             host.candidate.obstacle = match node.engine {
                 None => Some(node.absence().to_owned()),
+                Some(_) if node.is(|info| !info.responds()) => Some(node.absence().to_owned()),
                 Some(_) if status.is_some_and(|own| own.drained) => Some("is drained".to_owned()),
                 Some(_) => None,
             };
+            let fault = node.info().and_then(EngineInfo::fault);
+            let has_bad_link = !is_own_link_bad && status.is_some_and(loses_packets);
+            host.candidate.impairment = (fault.map(|fault| fault.to_string()))
+                .or_else(|| has_bad_link.then(|| "loses packets".to_owned()));
             host.cpus = resources.cpus.into();
             host.free_disk = (resources.disk_bytes).saturating_sub(resources.disk_used_bytes);
             host.info = node.info().cloned();
@@ -169,7 +183,7 @@ impl Host {
     pub(crate) fn adapt_to_successors(hosts: &mut [Self], nodes: &Nodes) {
         for (host, node) in hosts.iter_mut().zip(nodes.iter()) {
             let obstacle = match node.info().filter(|_| node.engine.is_some()) {
-                Some(info) if info.is_stopped || info.is_hidden => Some(node.absence()),
+                Some(info) if info.is_hidden => Some(node.absence()),
                 Some(info) if !info.replaces_containers => {
                     Some("has an earlier version of arpanet2")
                 }
@@ -177,7 +191,10 @@ impl Host {
                 _ => None,
             };
             let candidate = &mut host.candidate;
-            candidate.obstacle = obstacle.map(str::to_owned).or(candidate.obstacle.take());
+            let is_full = node.is(|info| info.fault() == Some(EngineFault::DiskFull));
+            candidate.obstacle = (obstacle.map(str::to_owned))
+                .or(candidate.obstacle.take())
+                .or_else(|| candidate.impairment.clone().filter(|_| is_full));
             // A move needs free memory, so it would be impossible to a node that reports none.
             if host.cpus == 0 {
                 candidate.free_memory = u64::MAX;

@@ -1,6 +1,7 @@
 //! Chooses the node of a new container, without I/O.
 //!
 //! 1. A node is excluded by its own [obstacle](Candidate::obstacle), by a [`Constraint`], or by a [`Tie`] to other nodes.
+//!    An [impaired](Candidate::impairment) node is excluded, too, unless no other one remains.
 //! 2. The first [`Preference`] for a remaining node decides.
 //! 3. Otherwise, the nodes with enough free memory remain. If no node has enough, the node with the
 //!    most free memory wins.
@@ -42,6 +43,8 @@ pub struct Candidate {
     pub labels: NodeLabels,
     /// Why the node cannot get this container, as the end of a sentence about it: "is drained".
     pub obstacle: Option<String>,
+    /// Why it should only get a container that no other node can run, as the end of a sentence about it: "has a full disk".
+    pub impairment: Option<String>,
     /// The number of its containers that belong to the same service.
     pub instances: usize,
     /// The number of all its containers.
@@ -59,6 +62,7 @@ impl Candidate {
             name: name.into(),
             labels: NodeLabels::new(),
             obstacle: None,
+            impairment: None,
             instances: 0,
             containers: 0,
             free_memory: 0,
@@ -128,6 +132,12 @@ pub fn place(needs: &Needs, candidates: &[Candidate]) -> Result<Placement> {
             Some(cause) => excluded.push(format!("{} {cause}", node.name)),
             None => remaining.push(node),
         }
+    }
+    if remaining.iter().any(|node| node.impairment.is_none()) {
+        let describe =
+            |node: &&Candidate| Some(format!("{} {}", node.name, node.impairment.as_ref()?));
+        excluded.extend(remaining.iter().filter_map(describe));
+        remaining.retain(|node| node.impairment.is_none());
     }
     if excluded.len() > MAX_NAMED_NODES {
         let others = excluded.drain(MAX_NAMED_NODES..).count();

@@ -35,7 +35,7 @@ impl Goal<'_> {
     }
 
     fn is_met_by(&self, member: &Member) -> bool {
-        member.revision == self.revision && !member.is_lost
+        member.revision == self.revision && (!member.is_lost || member.serves_unseen)
     }
 
     /// Among replicas, the one with the lowest value is the first to go.

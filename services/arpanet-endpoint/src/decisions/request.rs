@@ -19,6 +19,8 @@ pub(crate) struct ContainerRequest {
     pub(crate) parameters: Parameters,
     /// The start of the id of the container that this one replaces. This one then has a [temporary name](crate::model::temporary_name).
     pub(crate) predecessor: Option<String>,
+    /// The id to which its client has just resolved the name of its image, or else empty.
+    pub(crate) image_id: String,
     /// Empty outside of a project.
     pub(crate) project: String,
     /// See [`ServiceId::group`].
@@ -38,6 +40,7 @@ impl ContainerRequest {
         Ok(Self {
             name: name.trim_start_matches('/').to_owned(),
             predecessor: None,
+            image_id: labels.get(labels::IMAGE).to_owned(),
             project: labels.get(labels::PROJECT).trim().to_owned(),
             group: ServiceId::group(labels, settings.image()),
             mounts: settings.mounts(),

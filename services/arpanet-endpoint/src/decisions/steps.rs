@@ -86,7 +86,7 @@ impl<'a> Situation<'a> {
         }
     }
 
-    /// Returns the other containers that take the next step at the same time. Only the services of `apply` have these, and not in a rollback.
+    /// Returns the other containers that take the next step at the same time. A rollback has none, and a deploy of Compose only for removals.
     ///
     /// The first replica of a version is launched alone, so that a broken version gets no further.
     pub(crate) fn companions(&self, (first, action): Step<'_>) -> Vec<&'a Member> {
@@ -95,7 +95,7 @@ impl<'a> Situation<'a> {
             action == Action::Launch && !self.in_place(Place::Current).any(is_peer);
         let is_rollback = action == Action::Rename(Place::Failed)
             || self.in_place(Place::Failed).next().is_some();
-        if !first.is_applied || is_first_launch || is_rollback {
+        if !(first.is_applied || action == Action::Remove) || is_first_launch || is_rollback {
             return Vec::new();
         }
         let mut counts = BTreeMap::from([(first.node, 1)]);
@@ -109,6 +109,46 @@ impl<'a> Situation<'a> {
             }
         }
         companions
+    }
+
+    /// Returns the ready successor on the same node that gets the name which a step frees.
+    pub(crate) fn local_heir(&self, (member, action): Step<'_>) -> Option<&'a Member> {
+        let is_rollback = self.in_place(Place::Failed).next().is_some();
+        if action != Action::Rename(Place::Old) || member.place != Place::Current || is_rollback {
+            return None;
+        }
+        let replicas = self.replicas();
+        let replica = replicas
+            .iter()
+            .find(|replica| replica.members.contains(&member))?;
+        let is_ready =
+            |next: &&Member| next.node == member.node && self.verdict(next) == Some(true);
+        // After a partition, a further container can have the name.
+        let holders = replica
+            .members
+            .iter()
+            .filter(|own| own.place == Place::Current);
+        replica
+            .successor()
+            .filter(is_ready)
+            .filter(|_| holders.count() == 1)
+    }
+
+    /// Whether a step launches this successor or gives it the name, or whether no step follows after that.
+    pub(crate) fn is_handover(&self, successor: &Member, step: Option<Step<'_>>) -> bool {
+        let is_ready = self.verdict(successor) == Some(true);
+        match step {
+            Some((member, Action::Launch)) => member.id == successor.id,
+            Some((member, Action::Rename(Place::Current))) => is_ready && member.id == successor.id,
+            Some((member, Action::Rename(Place::Old))) => is_ready && successor.succeeds(member),
+            Some(_) => false,
+            None => {
+                is_ready
+                    && self
+                        .in_place(Place::Current)
+                        .any(|own| own.id == successor.id)
+            }
+        }
     }
 
     fn replicas(&self) -> Vec<Replica<'a>> {

@@ -25,11 +25,11 @@ use crate::decisions::replicas::{Differences, Goal};
 use crate::decisions::request::ContainerRequest;
 use crate::decisions::steps::Action;
 use crate::images::ClusterImage;
-use crate::inventory::LostContainer;
+
 use crate::model::{Member, NO_PREDECESSOR, Order, Place, temporary_name};
 use crate::services::creation::{self, Created};
 use crate::services::replacement::driver::Driver;
-use crate::services::replacement::{members, readiness};
+use crate::services::replacement::{listing, members, readiness};
 use crate::services::{Services, ports, start};
 use crate::transport::{ClusterLock, Lease, Parameters, RETRY_INTERVAL};
 
@@ -48,10 +48,11 @@ pub(super) async fn begin(
         true => None,
         false => Some(site.lock(ClusterLock::Apply(service.clone())).await?),
     };
-    let members = members::list(&services.inventories, &service).await?;
+    let members = listing::list(&services.inventories, &service).await?;
     check_not_composed(&service, &members)?;
     if let Some(expected) = &request.expected_version {
-        // The list has waited for each node until it has responded or counts as down, so a partition is known by now.
+        // This waits for each node until it has responded or counts as down, so a partition is known afterwards.
+        site.nodes().ping_all().await?;
         if !site.cluster.has_quorum() {
             let message =
                 format!("the version of {service} is unknown without a majority of the nodes");
@@ -170,7 +171,7 @@ impl Call {
         applied: &mut Applied,
     ) -> Result<()> {
         let (services, template) = (&*self.services, &self.template);
-        let members = members::list(&services.inventories, &template.service()).await?;
+        let members = listing::list(&services.inventories, &template.service()).await?;
         self.check_changeable(&members)?;
         let (differences, mut earlier) = (goal.compare(&members), Vec::new());
         let network = template.default_network();
@@ -268,16 +269,11 @@ impl Call {
                 moving.has_container(&member.key)
             })?;
             start::check_unique(site, member.node, &member.name)?;
-            if let Some((node, summary)) = site
-                .nodes()
-                .container(&member.id)
-                .filter(|_| member.is_lost)
-            {
-                let lost = LostContainer {
-                    node: node.clone(),
-                    summary: summary.clone(),
-                };
-                if summary.data.is_some() || lost.is_on_hidden_node() {
+            let nodes = site.nodes();
+            let node = nodes.get(member.node).filter(|_| member.is_lost);
+            for lost in node.into_iter().flat_map(|node| inventories.lost_on(node)) {
+                let must_stay = lost.summary.data.is_some() || lost.is_on_hidden_node();
+                if lost.summary.id == member.id && must_stay {
                     return Err(lost.unreachable().into());
                 }
             }
@@ -330,6 +326,7 @@ impl Call {
             let name = temporary_name(id, replica);
             let mut request = ContainerRequest::new(&name, settings, Parameters::default())?;
             request.predecessor = Some(format!("{id:.12}"));
+            request.image_id.clone_from(&image.latest.id);
             requests.push(request);
         }
         Ok(requests)
@@ -398,7 +395,7 @@ impl Call {
     fn is_well(&self, member: &Member) -> bool {
         let nodes = self.services.site.nodes();
         let state = nodes.container(&member.id).map(|(_, known)| known.state());
-        member.is_running && state == Some(ServingState::Running)
+        member.serves_unseen || (member.is_running && state == Some(ServingState::Running))
     }
 
     /// Starts a replica unless it runs, and waits until it is ready.

@@ -2,9 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::local::LocalImage;
 use super::tags::{Tag, Tagging, is_digest, normalize};
@@ -12,10 +14,12 @@ use super::targets::{Attempts, Platform};
 use super::{ImageCatalog, InspectImage, ListTags};
 use crate::docker::{Mount, Settings, mounts};
 use crate::error::{Error, Result};
-use crate::transport::Engine;
+use crate::transport::{Engine, Node};
+
+const RECALL_TIME: Duration = Duration::from_secs(10);
 
 /// An image on one engine. The original also counts as a copy.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct ImageCopy {
     pub(crate) engine: Engine,
     pub(crate) local: LocalImage,
@@ -40,6 +44,19 @@ pub(crate) struct ClusterImage {
 }
 
 impl ClusterImage {
+    /// Returns the same image for another creation.
+    fn copy(&self) -> Self {
+        Self {
+            name: self.name.clone(),
+            latest: self.latest.clone(),
+            copies: self.copies.clone(),
+            outdated: self.outdated.clone(),
+            unreachable: self.unreachable.clone(),
+            platform: None,
+            attempts: Mutex::default(),
+        }
+    }
+
     /// Returns the CPU architecture, in Go's spelling.
     pub(crate) fn architecture(&self) -> &str {
         &self.latest.content.architecture
@@ -97,8 +114,41 @@ impl ClusterImage {
     }
 }
 
+/// The results of the last lookups by their names. The creations of a deploy would otherwise each ask all nodes.
+#[derive(Debug, Default)]
+pub(super) struct RecentLookups(Mutex<BTreeMap<String, (Instant, ClusterImage)>>);
+
+impl ImageCatalog {
+    /// Returns the result of a recent lookup, if that has found the image with this id, and all nodes still respond.
+    ///
+    /// A node can have lost its copy since. So a caller must [`resolve`] the name after a failure.
+    pub(crate) fn recall(&self, name: &str, id: &str) -> Option<ClusterImage> {
+        let (recent, nodes) = (self.recent.0.lock(), self.site.nodes());
+        let (time, image) = recent.get(name)?;
+        let responds = |node: &Node| node.engine.is_some() && node.is(|info| info.responds());
+        let is_current = time.elapsed() < RECALL_TIME
+            && nodes
+                .iter()
+                .filter(|node| node.info().is_some())
+                .all(responds);
+        (is_current && image.latest.id == id && image.unreachable.is_empty()).then(|| image.copy())
+    }
+}
+
 /// Looks up a name on all engines. Returns `None` if no reachable engine has the image.
 pub(crate) async fn resolve(catalog: &ImageCatalog, name: &str) -> Result<Option<ClusterImage>> {
+    let image = look_up(catalog, name).await?;
+    let mut recent = catalog.recent.0.lock();
+    recent.retain(|other, (time, _)| other != name && time.elapsed() < RECALL_TIME);
+    recent.extend(
+        image
+            .iter()
+            .map(|image| (name.to_owned(), (Instant::now(), image.copy()))),
+    );
+    Ok(image)
+}
+
+async fn look_up(catalog: &ImageCatalog, name: &str) -> Result<Option<ClusterImage>> {
     let nodes = catalog.site.nodes();
     let answers = nodes.ask_each(InspectImage::with(name)).await?;
     let unreachable = BTreeSet::from_iter(answers.unreachable.iter().map(|node| node.address));

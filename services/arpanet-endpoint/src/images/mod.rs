@@ -35,6 +35,7 @@ use serde_json::Value;
 
 use self::export::Exports;
 use self::local::{Content, LocalImage, NewTag, Overlap};
+use self::lookup::RecentLookups;
 use self::origin::{Identity, Inheritance, LocalNames};
 use self::registry::Credentials;
 use self::tags::{Tag, Tags};
@@ -71,6 +72,7 @@ pub(crate) struct ImageCatalog {
     pub(crate) site: Arc<Site>,
     pub(crate) tags: Tags,
     exports: Exports,
+    recent: RecentLookups,
     credentials: Credentials,
     /// Each connection of a build has a clone of the inner value; see [`holds`].
     builds: tokio::sync::Mutex<Arc<()>>,
@@ -81,6 +83,7 @@ impl ImageCatalog {
         let catalog = Arc::new(Self {
             tags: Tags::open(site.config.state_dir.join("endpoint-tags.json")).await?,
             exports: Exports::default(),
+            recent: RecentLookups::default(),
             credentials: Credentials::default(),
             builds: Default::default(),
             site,

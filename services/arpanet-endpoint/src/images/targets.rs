@@ -1,6 +1,6 @@
 //! Decides which nodes can get an image for a container, and in which variant.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
@@ -15,6 +15,9 @@ use crate::transport::Node;
 /// The time limit for failed attempts on nodes that lack the image. Afterwards, the nodes that have
 /// the image are tried first.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The number of engines that are asked to create one container.
+const MAX_CREATIONS: usize = 3;
 
 /// The parameter `platform` of a request to create a container.
 #[derive(Debug)]
@@ -45,9 +48,11 @@ impl Platform {
 /// The attempts to create one container.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
-    /// The nodes that could not get the image.
-    failed_nodes: BTreeSet<NodeAddr>,
-    /// The error of the first node that could not get the image.
+    /// The nodes that have failed, each with the end of a sentence about it.
+    failed_nodes: BTreeMap<NodeAddr, &'static str>,
+    /// The number of those that had the image.
+    failed_creations: usize,
+    /// The error of the first node that has failed.
     first_error: Option<Error>,
     /// Whether the current attempt has chosen a node.
     is_placed: bool,
@@ -64,8 +69,17 @@ impl Attempts {
     }
 
     pub(crate) fn fail(&mut self, node: NodeAddr, error: &Error) {
-        self.failed_nodes.insert(node);
+        self.failed_nodes.insert(node, "could not get the image");
         self.first_error.get_or_insert_with(|| error.clone());
+    }
+
+    /// Notes an error of an engine that can have its cause in that node. If several nodes have one, the request is the likely cause.
+    pub(crate) fn fail_to_create(&mut self, node: NodeAddr, error: &Error) {
+        self.failed_creations += 1;
+        if self.failed_creations < MAX_CREATIONS {
+            self.failed_nodes.insert(node, "could not create it");
+            self.first_error.get_or_insert_with(|| error.clone());
+        }
     }
 }
 
@@ -93,8 +107,8 @@ impl ClusterImage {
         let (attempts, native) = (self.attempts.lock(), &node.info()?.architecture);
         let wanted = self.variant_for(native);
         let can_emulate = attempts.is_last_resort && self.platform.is_some();
-        if attempts.failed_nodes.contains(&node.address) {
-            Some("could not get the image".to_owned())
+        if let Some(failure) = attempts.failed_nodes.get(&node.address) {
+            Some((*failure).to_owned())
         } else if self.copy_on(node.address, wanted).is_some() {
             None
         } else if wanted != native && !can_emulate {
@@ -105,7 +119,7 @@ impl ClusterImage {
         }
     }
 
-    /// Repeats an attempt to place and create a container while its node cannot get the image. That node then has an
+    /// Repeats an attempt to place and create a container while its node cannot get the image, or fails. That node then has an
     /// [obstacle](Self::obstacle).
     ///
     /// # Errors
@@ -123,7 +137,8 @@ impl ClusterImage {
             let mut attempts = self.attempts.lock();
             let is_placed = std::mem::take(&mut attempts.is_placed);
             if attempts.failed_nodes.len() > failures {
-                tracing::warn!(%error, "a node could not get an image");
+                // The message of an engine can contain settings of the container.
+                tracing::warn!(fault = ?error.fault, "a node could not get an image, or create a container");
                 failures = attempts.failed_nodes.len();
                 attempts.is_slow = started.elapsed() > RETRY_TIMEOUT;
             } else if is_placed {

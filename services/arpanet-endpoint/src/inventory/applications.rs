@@ -8,23 +8,28 @@ use arpanet_core::application::{
     ApplicationService, Applications, Cause, Deploy, DeployKind, DeployState, Duplicate,
     DuplicateKind, ServiceContainer, ServingState,
 };
-use arpanet_core::relocation::FailoverObstacle;
+use arpanet_core::relocation::{FailoverObstacle, ProtectedContainer};
 use arpanet_core::{Cluster, NodeAddr};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::duplicates::{self, Contender, UNRANKED};
+use super::outlook::Outlook;
 use super::tracker::Discovered;
 use super::{Inventories, records, vanished};
+use crate::docker::labels;
 use crate::error::{Error, Result};
 use crate::model::{
-    AnyContainer, Condition, ContainerSummary, Generation, Inventory, Order, Place, Removals,
-    Transfer, Transfers, VolumeSummary,
+    AnyContainer, Condition, ContainerSummary, EngineInfo, Generation, Inventory, Order, Place,
+    Protection, Removals, Transfer, Transfers, VolumeSummary,
 };
 use crate::transport::peer_requests;
 
 /// Changes within this time are handled together on a node without an endpoint.
 const OBSERVER_INTERVAL: Duration = Duration::from_millis(100);
+const PAUSE_PER_CONTAINER: Duration = Duration::from_micros(300);
+/// How often the majority and the settings for failover are compared. No event reports their changes.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time in which a restored node gets the current cluster key, and reaches the endpoint of another node.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -57,17 +62,13 @@ impl<'a> Source<'a> {
         Self::new(node, presence, inventory)
     }
 
-    fn condition_of(self, container: &ContainerSummary) -> Condition {
-        let (own, is_down) = (container.condition(), self.presence == Presence::Down);
-        let is_stopped = self.inventory.info.iter().any(|info| info.is_stopped);
+    fn condition_of(self, container: &ContainerSummary, outlook: &Outlook<'_>) -> Condition {
+        let own = container.condition();
         match own.state {
             ServingState::Stopped => own,
-            _ if is_down && !container.deputies().is_empty() => {
-                Condition::caused(ServingState::Lost, Cause::AwaitsFailover)
-            }
-            _ if is_down => Condition::failed(ServingState::Lost, "is lost with its node"),
-            _ if is_stopped => {
-                Condition::failed(ServingState::Lost, "has an engine that does not respond")
+            _ if self.presence == Presence::Down => outlook.with_lost_node(container),
+            _ if self.inventory.info.iter().any(|info| info.is_stopped) => {
+                outlook.with_stopped_engine(container)
             }
             _ => own,
         }
@@ -86,11 +87,23 @@ struct Entry<'a> {
 pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<ContainerSet>) {
     let site = &inventories.site;
     let mut changes = site.nodes.subscribe();
+    let circumstances = || (site.cluster.has_quorum(), site.cluster.failover_settings());
     loop {
-        let removals = inventories.removals();
+        let (removals, earlier) = (inventories.removals(), circumstances());
         let current = inventories.with_sources(|sources| apply(&site.cluster, sources, &removals));
         hidden.send_if_modified(|earlier| std::mem::replace(earlier, current) != *earlier);
-        let _ = changes.changed().await;
+        // Each summary reads all containers, so the changes of a large cluster are handled together.
+        let count = site
+            .nodes()
+            .containers()
+            .count()
+            .try_into()
+            .unwrap_or(u32::MAX);
+        sleep(PAUSE_PER_CONTAINER * count).await;
+
+        while timeout(RECHECK_INTERVAL, changes.changed()).await.is_err()
+            && circumstances() == earlier
+        {}
     }
 }
 
@@ -110,7 +123,13 @@ pub async fn observe_applications(cluster: Cluster) -> arpanet_core::Result<()> 
         for (node, inventory) in &inventories {
             members.push(Source::member(*node, discovered.is_up(*node), inventory));
             removals.pending.extend(inventory.removals.clone());
+            removals.stops.extend(inventory.stops.clone());
         }
+        removals.stops.retain(|stop| {
+            !inventories
+                .values()
+                .any(|own| own.settled.contains(&stop.id))
+        });
         apply(&cluster, &members, &removals);
         sleep(OBSERVER_INTERVAL).await;
         discovered.changed().await;
@@ -123,7 +142,7 @@ fn members_of<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = Source<'a>> {
 }
 
 fn apply(cluster: &Cluster, sources: &[Source<'_>], removals: &Removals) -> ContainerSet {
-    let (applications, hidden) = summarize(sources, removals);
+    let (applications, hidden) = summarize(cluster, sources, removals);
     let names = (hidden.iter()).filter_map(|(node, name)| Some((*node, name.parse().ok()?)));
     cluster.set_hidden_containers(names.collect());
     cluster.set_applications(applications);
@@ -132,7 +151,11 @@ fn apply(cluster: &Cluster, sources: &[Source<'_>], removals: &Removals) -> Cont
     hidden
 }
 
-fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, ContainerSet) {
+fn summarize(
+    cluster: &Cluster,
+    sources: &[Source<'_>],
+    removals: &Removals,
+) -> (Applications, ContainerSet) {
     let members = &Vec::from_iter(members_of(sources));
     let (mut applications, mut hidden) = (Applications::default(), ContainerSet::new());
     let (mut remaining, mut contenders) = (Vec::new(), Vec::new());
@@ -175,6 +198,14 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
             .volumes
             .extend((!names.is_empty()).then_some((node, names)));
         (applications.stuck_removals).extend(inventory.stuck_removals.values().cloned());
+        let info = inventory
+            .info
+            .as_ref()
+            .filter(|_| member.presence == Presence::Up);
+        let fault = info.and_then(EngineInfo::fault);
+        applications
+            .engine_faults
+            .extend(fault.map(|fault| (node, fault)));
     }
     let found = &mut applications.duplicates;
     for mut group in duplicates::find(contenders) {
@@ -187,20 +218,24 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
     found.extend(duplicate_volumes(members, &transfers));
     found.extend(duplicate_paths(members));
 
-    let mut entries = Vec::new();
+    let (mut entries, outlook) = (Vec::new(), outlook(cluster, members));
     for (source, container) in remaining {
         let (node, name) = (source.node, &container.name);
-        if let Some(reason) = container.protection().and_then(|own| own.obstacle.clone()) {
-            let obstacle = FailoverObstacle::new(node, name.clone(), reason);
-            applications.failover_obstacles.push(obstacle);
+        let is_stopped = removals.stops(container);
+        if !is_stopped {
+            describe_provisions(&mut applications, node, container);
         }
         let condition = match hidden.contains(&(node, name.clone())) {
             true => Condition::new(ServingState::Hidden),
-            false => source.condition_of(container),
+            false if is_stopped => {
+                hidden.insert((node, name.clone()));
+                Condition::new(ServingState::Stopped)
+            }
+            false => source.condition_of(container, &outlook),
         };
         entries.push(Entry::new(node, container, condition));
     }
-    found.extend(duplicate_names(&entries));
+    applications.duplicates.extend(duplicate_names(&entries));
     let inventories = Vec::from_iter(members.iter().map(|member| member.inventory));
     for vanished in vanished::unsettled_in(&inventories) {
         let cause = match vanished.is_given_up {
@@ -227,6 +262,49 @@ fn summarize(sources: &[Source<'_>], removals: &Removals) -> (Applications, Cont
         applications.services.push(service);
     }
     (applications, hidden)
+}
+
+fn outlook<'a>(cluster: &Cluster, members: &[Source<'a>]) -> Outlook<'a> {
+    let up = (members.iter()).filter(|member| member.presence == Presence::Up);
+    let working = up
+        .clone()
+        .filter(|member| member.inventory.info.iter().any(EngineInfo::responds));
+    Outlook {
+        settings: cluster.failover_settings(),
+        has_quorum: cluster.has_quorum(),
+        working: working.map(|member| member.node).collect(),
+        failures: up
+            .flat_map(|member| &member.inventory.failed_takeovers)
+            .collect(),
+    }
+}
+
+/// Adds the memory limit of a container, and its deputies or why it has none.
+fn describe_provisions(
+    applications: &mut Applications,
+    node: NodeAddr,
+    container: &ContainerSummary,
+) {
+    let limit = container.labels().parse::<u64>(labels::MEMORY);
+    if let Some(limit) = limit.filter(|limit| *limit > 0 && container.is_serving()) {
+        let sum = applications.memory_limits.entry(node).or_default();
+        *sum = sum.saturating_add(limit);
+    }
+    let name = || container.name.clone();
+    match container.protection() {
+        Some(Protection {
+            obstacle: Some(reason),
+            ..
+        }) => {
+            let obstacle = FailoverObstacle::new(node, name(), reason.clone());
+            applications.failover_obstacles.push(obstacle);
+        }
+        Some(Protection { deputies, .. }) => {
+            let protected = ProtectedContainer::new(node, name(), deputies.clone());
+            applications.protected.push(protected);
+        }
+        None => {}
+    }
 }
 
 fn describe_containers(entries: &[Entry<'_>]) -> Vec<ServiceContainer> {
@@ -361,7 +439,7 @@ impl Inventories {
 
     /// Same as [`Cluster::applications`], without the moment that [`report`] takes after a change.
     pub(crate) fn applications(&self) -> Applications {
-        self.with_sources(|sources| summarize(sources, &self.removals()).0)
+        self.with_sources(|sources| summarize(&self.site.cluster, sources, &self.removals()).0)
     }
 
     /// Handles [`KnownData`].

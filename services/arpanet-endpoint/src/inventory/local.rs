@@ -11,10 +11,10 @@ use super::duplicates::Ranking;
 use super::observation::{Observation, needs_inspection, summary_labels};
 use super::records::Records;
 use super::{Inventories, cause, vanished};
-use crate::docker::{Container, Json, NETWORK_DRIVER, PENDING_SUFFIX, Volume, mounts};
+use crate::docker::{Container, Json, NETWORK_DRIVER, PENDING_SUFFIX, Status, Volume, mounts};
 use crate::error::Result;
 use crate::model::{
-    AnyContainer, ContainerSummary, DataKind, EngineInfo, Inventory, ServiceId, Vanished,
+    AnyContainer, ContainerSummary, DataKind, EngineInfo, Inventory, Place, ServiceId, Vanished,
     VolumeSummary,
 };
 use crate::transport::{Request, Selection};
@@ -43,6 +43,8 @@ pub(super) struct Changes {
     pub(super) network_events: BTreeSet<String>,
     /// See [`Observation::is_dismissed`], which applies to all `container_ids`.
     pub(super) are_dismissed: bool,
+    /// Whether nothing has tried to start the `container_ids` since they were last read. A failed start would only show in an inspection.
+    pub(super) are_untried: bool,
     pub(super) volumes: bool,
     pub(super) paths: bool,
     /// The times of stop commands by container, in nanoseconds since 1970.
@@ -73,6 +75,8 @@ pub(super) struct LocalInventory {
     /// after its stop command.
     stops: BTreeMap<String, i64>,
     unstarted: BTreeMap<String, Unstarted>,
+    /// The running containers that are published as restarting.
+    looping: BTreeSet<String>,
     /// The volumes of the containers that have nothing to do with the cluster, by container.
     private_volumes: BTreeMap<String, Vec<String>>,
 }
@@ -85,17 +89,30 @@ impl LocalInventory {
         }
     }
 
-    /// Whether something can change without an event: a first start can fail, and an unused path can be deleted.
+    /// Whether something can change without an event: a first start can fail, a loop of crashes can end, and an unused path can be deleted.
     pub(super) fn needs_polling(&self) -> bool {
         let mut paths = self.inventory.paths.keys();
-        !self.unstarted.is_empty() || !paths.all(|path| self.inventory.is_mounted(path))
+        !self.unstarted.is_empty()
+            || !self.looping.is_empty()
+            || !paths.all(|path| self.inventory.is_mounted(path))
     }
 
-    /// Returns the containers that wait for their first start, and have not been checked for this time.
-    pub(super) fn due_for_start(&self, interval: Duration) -> Vec<String> {
-        let all = self.unstarted.iter();
-        let due = all.filter(|(_, unstarted)| unstarted.checked.elapsed() >= interval);
-        due.map(|(id, _)| id.clone()).collect()
+    /// Returns the containers whose loop of crashes has ended, and those that wait for their first start and have not been checked for this time.
+    pub(super) fn due_for_check(
+        &self,
+        inventories: &Inventories,
+        interval: Duration,
+    ) -> Vec<String> {
+        let (all, crashes) = (self.unstarted.iter(), inventories.crashes.lock());
+        let due = all.filter(|(id, unstarted)| {
+            // A successor that fails to start is renamed, which causes an event.
+            let is_successor = (self.inventory.containers.get(*id))
+                .is_some_and(|known| known.place() == Place::Next);
+            unstarted.checked.elapsed() >= interval
+                && (!is_successor || unstarted.since.elapsed() >= START_TIMEOUT)
+        });
+        let recovered = self.looping.iter().filter(|id| !crashes.is_looping(id));
+        due.map(|(id, _)| id).chain(recovered).cloned().collect()
     }
 
     pub(super) async fn update(
@@ -147,6 +164,7 @@ impl LocalInventory {
         };
         let mut list = inventories.site.local.containers(selection).await?;
         list.retain(|listed| !listed.is_keeper());
+        (inventories.last_seen.lock()).update(|id| changes.concerns(id), &list);
         let data = Vec::from_iter(list.iter().map(Container::data));
         let networks = match data.iter().all(Vec::is_empty) {
             true => BTreeSet::new(),
@@ -154,7 +172,15 @@ impl LocalInventory {
         };
         let mut inspections = Vec::new();
         for listed in &list {
+            let known = self.inventory.containers.get(listed.id());
+            // The polling finds a failed start of a container that has only just been created.
+            let is_untried = listed.status() == Status::Created
+                && match known {
+                    Some(known) => changes.are_untried && known.state() == ServingState::Created,
+                    None => !changes.all_containers && !changes.are_dismissed,
+                };
             inspections.push(match needs_inspection(listed) {
+                true if is_untried => Some(listed.clone()),
                 true => inspect(inventories, listed.id()).await?,
                 false => None,
             });
@@ -165,10 +191,18 @@ impl LocalInventory {
         let (health, now) = (inventories.site.cluster.health(), Instant::now());
         let mut current = BTreeMap::new();
         self.private_volumes.retain(|id, _| !changes.concerns(id));
+        self.looping.retain(|id| !changes.concerns(id));
         for ((listed, inspected), data) in list.iter().zip(&inspections).zip(data) {
             let (id, name) = (listed.id(), listed.name());
             let since = self.unstarted.remove(id).map_or(now, |wait| wait.since);
+            let (has_exited, is_crash_loop) = {
+                let crashes = inventories.crashes.lock();
+                (crashes.has_exited(id), crashes.is_looping(id))
+            };
+            self.looping.extend(is_crash_loop.then(|| id.to_owned()));
             let observation = Observation {
+                has_exited,
+                is_crash_loop,
                 listed,
                 inspected: inspected.as_ref(),
                 health: name.parse().ok().and_then(|name| health.get(&name)),
@@ -223,6 +257,7 @@ impl LocalInventory {
             if !is_restored && inventories.claims.has_spare(container.key()) {
                 // The container stays in the inventory until it has been restored from its spare,
                 // so that requests for it can wait for the restoration.
+                (inventories.touched.lock().spares).insert(container.key().to_owned());
                 inventories.spares_changed.notify_one();
                 continue;
             }

@@ -7,14 +7,23 @@ use arpanet_core::NodeAddr;
 use super::Inventories;
 use crate::docker::{Container, labels};
 use crate::error::{Error, Result};
-use crate::model::{AnyContainer, ContainerSummary, DISPOSABLE_HINT, Place};
+use crate::model::{
+    AnyContainer, ContainerSummary, DISPOSABLE_HINT, NO_PREDECESSOR, Place, split_temporary,
+};
 use crate::transport::{Engine, Node, Nodes, Parameters};
+
+/// The length of an id as Docker prints it.
+const SHORT_ID_CHARACTERS: usize = 12;
 
 /// The last known state of a container whose engine is unreachable. It can still run, because its host can be only cut off.
 #[derive(Debug, Clone)]
 pub(crate) struct LostContainer {
     pub(crate) node: Node,
     pub(crate) summary: ContainerSummary,
+    /// Whether it still gets traffic, because only its engine does not respond.
+    pub(crate) serves: bool,
+    /// Whether a client has stopped it since. Its `summary` then does not run.
+    pub(crate) is_stopped: bool,
 }
 
 impl LostContainer {
@@ -86,20 +95,66 @@ impl Inventories {
     pub(crate) fn lost_on(&self, node: &Node) -> Vec<LostContainer> {
         let removals = self.removals();
         let remaining = node.containers().filter(|known| !removals.covers(*known));
-        let lost = |summary| LostContainer {
-            node: node.clone(),
-            summary,
+        let lost = |known: &ContainerSummary| {
+            let (mut summary, is_stopped) = (known.clone(), removals.stops(known));
+            summary.is_running &= !is_stopped;
+            LostContainer {
+                node: node.clone(),
+                serves: summary.is_running && self.still_serves(node, &summary.name),
+                is_stopped,
+                summary,
+            }
         };
-        remaining.cloned().map(lost).collect()
+        remaining.map(lost).collect()
+    }
+
+    /// Whether a container that was running still does, although its engine does not respond.
+    ///
+    /// Only an engine with live restore leaves its containers running when it stops. Its agent withdraws the addresses of the others.
+    pub(crate) fn still_serves(&self, node: &Node, name: &str) -> bool {
+        let claims = |name| self.site.cluster.claims_of(node.address, &name);
+        let has_address = || name.parse().is_ok_and(|name| !claims(name).is_empty());
+        node.reachable_agent().is_some() && (node.is(|info| !info.is_stopped) || has_address())
     }
 
     /// Returns all containers that a reference can mean. `parameters` are those of the inspections.
     async fn find_all(&self, reference: &str, parameters: &Parameters) -> Result<Vec<Found>> {
-        let mut nodes = Nodes::clone(&self.site.nodes());
+        let (nodes, has_name) = (self.site.nodes(), |known: &ContainerSummary| {
+            known.name == reference
+        });
         // An id never changes its node, so its requests need not wait for the others.
-        if let Some(owner) = nodes.container(reference).map(|(node, _)| node.address) {
-            nodes.by_address.retain(|address, _| *address == owner);
+        if let Some((owner, _)) = nodes.container(reference) {
+            let owner = nodes.select(|node| node.address == owner.address);
+            return self.find_on(&owner, reference, parameters).await;
         }
+        // The successor of a known container comes from an endpoint, which announces it.
+        let is_temporary = split_temporary(reference).is_some_and(|(predecessor, _)| {
+            predecessor == NO_PREDECESSOR
+                || nodes
+                    .containers()
+                    .any(|known| known.id.starts_with(predecessor))
+        });
+        let is_meant = |known: &ContainerSummary| {
+            has_name(known)
+                || (reference.len() >= SHORT_ID_CHARACTERS && known.id.starts_with(reference))
+        };
+        if is_temporary || nodes.containers().any(is_meant) {
+            let found = self
+                .find_on(&nodes.holders(is_meant), reference, parameters)
+                .await?;
+            if is_temporary || !found.is_empty() {
+                return Ok(found);
+            }
+        }
+        self.find_on(&nodes, reference, parameters).await
+    }
+
+    async fn find_on(
+        &self,
+        nodes: &Nodes,
+        reference: &str,
+        parameters: &Parameters,
+    ) -> Result<Vec<Found>> {
         let (answers, removals) = (nodes.inspect(reference, parameters).await?, self.removals());
         let live = (answers.found.into_iter()).filter(|(_, found)| !removals.covers(found));
         let live = live.map(|(engine, inspected)| Found::Live(engine, inspected));

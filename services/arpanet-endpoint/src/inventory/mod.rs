@@ -6,10 +6,15 @@
 pub(crate) mod applications;
 pub(crate) mod cause;
 pub(crate) mod claims;
+mod crashes;
 pub(crate) mod duplicates;
+mod engine_health;
+pub(crate) mod last_seen;
 mod local;
 pub(crate) mod lookup;
+mod node_files;
 mod observation;
+mod outlook;
 mod publisher;
 mod records;
 #[cfg(test)]
@@ -28,12 +33,17 @@ use arpanet_core::roster::NodePublicKey;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use self::crashes::Crashes;
+use self::engine_health::EngineHealth;
+use self::last_seen::LastSeen;
 use self::local::LocalInventory;
+use self::publisher::Queue;
 use self::records::Records;
 use self::tracker::Tracker;
+use crate::docker::labels;
 use crate::error::{Error, Result};
 use crate::images::ImageCatalog;
-use crate::model::{Inventory, Removal, Removals, Transfer, Transfers, Vanished};
+use crate::model::{Inventory, Removal, Removals, Stop, Transfer, Transfers, Vanished};
 use crate::transport::{Nodes, Site, state_file};
 
 pub(crate) use self::claims::{Claims, Owner};
@@ -44,12 +54,14 @@ pub(crate) use self::publisher::COPIES_DIRECTORY;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct StoredState {
-    /// The nodes that this one has seen, including itself.
+    /// This node, and the others until they have [their own files](node_files).
     nodes: Vec<StoredNode>,
     /// The last inventories with data of the nodes that were removed, or have lost their state.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     former: Vec<StoredNode>,
     pub(crate) removals: BTreeSet<Removal>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) stops: BTreeSet<Stop>,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) transfers: BTreeSet<Transfer>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -63,6 +75,7 @@ impl StoredState {
     /// Sets the parts of this node's inventory that do not come from its engine.
     fn apply_to(&self, inventory: &mut Inventory) {
         inventory.removals.clone_from(&self.removals);
+        inventory.stops.clone_from(&self.stops);
         inventory.transfers.clone_from(&self.transfers);
         inventory.vanished.clone_from(&self.vanished);
         inventory.settled = self.settled.iter().cloned().collect();
@@ -77,6 +90,17 @@ struct StoredNode {
     records: Records,
 }
 
+/// The changes in this node's engine that the inventory does not show.
+#[derive(Debug, Default)]
+pub(crate) struct Touched {
+    /// The ids of the containers with any event. Their recipes can be outdated.
+    pub(crate) containers: BTreeSet<String>,
+    /// The names of the keepers that have been removed.
+    pub(crate) keepers: BTreeSet<String>,
+    /// The keys of the containers that have a spare, and that the engine no longer has.
+    pub(crate) spares: BTreeSet<String>,
+}
+
 /// The inventories of all nodes, and what this node adds to its own.
 #[derive(Debug)]
 pub(crate) struct Inventories {
@@ -84,10 +108,16 @@ pub(crate) struct Inventories {
     pub(crate) claims: Claims,
     /// Wakes the task that maintains the spares, after a new claim for one, or the removal of its container.
     pub(crate) spares_changed: Notify,
+    /// The containers of this node that the engine has reported as changed, and that the duty which needs this has not taken yet.
+    pub(crate) touched: parking_lot::Mutex<Touched>,
     /// See [`EngineInfo::joined`](crate::model::EngineInfo::joined).
     pub(crate) joined: i64,
     stored: PersistedValue<StoredState>,
     local: tokio::sync::Mutex<LocalInventory>,
+    queue: Queue,
+    health: parking_lot::Mutex<EngineHealth>,
+    crashes: parking_lot::Mutex<Crashes>,
+    last_seen: parking_lot::Mutex<LastSeen>,
     /// The key of this node. After its removal, the roster has none, or already that with which it joins again.
     key: Option<NodePublicKey>,
     /// See [`StoredState::former`].
@@ -114,6 +144,7 @@ impl Inventories {
             own.map_or_else(Inventory::default, |own| records::decode(&own.records));
         state.apply_to(&mut inventory);
         inventory.stuck_removals.clear();
+        inventory.failed_takeovers.clear();
         if own.is_some_and(|own| own.key.zip(key).is_some_and(|(old, new)| old != new)) {
             // The node has joined again. It publishes nothing until the engine has confirmed it.
             inventory.info = None;
@@ -127,6 +158,11 @@ impl Inventories {
             spares_changed: Notify::new(),
             joined: inventory.info.as_ref().map_or(now, |info| info.joined),
             local: LocalInventory::new(inventory).into(),
+            touched: Default::default(),
+            queue: Queue::default(),
+            health: Default::default(),
+            crashes: Default::default(),
+            last_seen: Default::default(),
             former: Default::default(),
             // A removed node keeps its key, so that it notices the next one.
             key: key.or(own.and_then(|own| own.key)),
@@ -134,6 +170,7 @@ impl Inventories {
             site: Arc::clone(&site),
         });
         site.spawn(Tracker::start(Arc::clone(&inventories), peers).await?.run());
+        site.spawn(engine_health::run(Arc::clone(&inventories)));
         site.spawn(vanished::follow(Arc::clone(&inventories)));
         site.spawn(publisher::run(Arc::clone(&inventories), images));
         Ok(inventories)
@@ -158,9 +195,27 @@ impl Inventories {
     }
 
     pub(crate) fn removals(&self) -> Removals {
-        let (mut pending, nodes) = (self.own().removals.clone(), self.site.nodes());
-        pending.extend((self.others(&nodes)).flat_map(|(_, other)| other.removals.clone()));
-        Removals { pending }
+        let (own, nodes) = (self.own(), self.site.nodes());
+        let (mut pending, mut stops) = (own.removals.clone(), own.stops.clone());
+        for (_, other) in self.others(&nodes) {
+            pending.extend(other.removals.iter().cloned());
+            stops.extend(other.stops.iter().cloned());
+        }
+        stops.retain(|stop| {
+            let inventory = nodes
+                .get(stop.node)
+                .and_then(|node| node.inventory.as_ref());
+            inventory.is_some_and(|inventory| !inventory.settled.contains(&stop.id))
+                && !own.settled.contains(&stop.id)
+        });
+        Removals { pending, stops }
+    }
+
+    /// Has the container with this key stopped when its unreachable node returns.
+    pub(crate) async fn stop_later(&self, node: NodeAddr, key: &str) -> Result<()> {
+        let (id, key) = (labels::new_id(), key.to_owned());
+        self.change(|state| state.stops.extend([Stop { id, node, key }]))
+            .await
     }
 
     /// Has a container of an unreachable node removed when that returns.
@@ -209,7 +264,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::docker::labels;
 
     /// Parses the texts, because the order of keys is not part of the format.
     fn parse(records: &Records) -> BTreeMap<&String, Value> {

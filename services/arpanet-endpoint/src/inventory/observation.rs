@@ -46,6 +46,9 @@ pub(super) struct Observation<'a> {
     pub(super) is_dismissed: bool,
     /// Whether it has had enough time for its first start.
     pub(super) is_overdue: bool,
+    /// See [`Details::has_exited`].
+    pub(super) has_exited: bool,
+    pub(super) is_crash_loop: bool,
     pub(super) previous: Option<&'a ContainerSummary>,
     /// Whether its events can have been missed.
     pub(super) is_first_list: bool,
@@ -78,6 +81,7 @@ impl Observation<'_> {
             details: Some(Details {
                 condition: self.condition(),
                 finished: self.finished(),
+                has_exited: self.has_exited,
                 networks: networks.filter(|_| first.is_some()).collect(),
                 data,
                 rank: created.saturating_mul(1000),
@@ -125,6 +129,7 @@ impl Observation<'_> {
         match Defect::of(self.listed, fails_check) {
             _ if !self.listed.is_running() => Condition::new(ServingState::Stopped),
             Some(defect) => defect.condition(),
+            None if self.is_crash_loop => Defect::Restarting(0).condition(),
             None if self.listed.has_health("starting") && !has_passed => {
                 Condition::new(ServingState::Starting)
             }

@@ -1,6 +1,6 @@
 //! Follows the local engine, and publishes its inventory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::local::{Changes, LocalInventory};
 use super::records::{self, INDEX_KEY};
 use super::{Inventories, StoredState};
-use crate::docker::{ApiVersion, ApiVersions, Json, Labels, is_anonymous};
+use crate::docker::{ApiVersion, ApiVersions, Json, Labels, is_anonymous, labels};
 use crate::error::{Error, Result};
 use crate::images::{ImageCatalog, local};
 use crate::model::{Capability, EngineInfo, Inventory, Protection, ServiceId};
@@ -37,8 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// SIGINT, SIGQUIT, SIGKILL and SIGTERM. Other signals usually make a server reload.
 const STOP_SIGNALS: [&str; 4] = ["2", "3", "9", "15"];
 #[rustfmt::skip]
-const ACTIONS: [&str; 17] = [
-    "create", "start", "kill", "die", "stop", "pause", "unpause", "health_status", "rename", "destroy", "connect", "disconnect",
+const ACTIONS: [&str; 18] = [
+    "create", "start", "kill", "die", "stop", "pause", "unpause", "health_status", "rename", "update", "destroy", "connect", "disconnect",
     "tag", "pull", "load", "import", "delete",
 ];
 
@@ -56,7 +56,9 @@ pub(super) async fn run(inventories: Arc<Inventories>, images: Arc<ImageCatalog>
             // Other nodes still need the last inventory while the engine is down, so it is only
             // marked as stopped.
             let mark = |info: &mut EngineInfo| info.is_stopped = true;
-            let _ = (inventories.amend(|own| own.info.iter_mut().for_each(mark))).await;
+            if !inventories.site.local.hangs() {
+                let _ = (inventories.amend(|own| own.info.iter_mut().for_each(mark))).await;
+            }
             sleep(RETRY_INTERVAL).await;
         }
     };
@@ -71,7 +73,7 @@ pub(super) async fn run(inventories: Arc<Inventories>, images: Arc<ImageCatalog>
 
 /// The changes that have not been applied yet.
 #[derive(Debug, Default)]
-struct Queue {
+pub(super) struct Queue {
     changes: Mutex<Changes>,
     added: Notify,
 }
@@ -80,6 +82,19 @@ impl Queue {
     fn add(&self, add: impl FnOnce(&mut Changes)) {
         add(&mut self.changes.lock());
         self.added.notify_one();
+    }
+
+    /// Drops the events of containers that are about to be read anyway, unless they have more than that reading.
+    fn skip(&self, ids: &BTreeSet<String>) {
+        let changes = &mut *self.changes.lock();
+        for id in ids {
+            let has_more = changes.unsettled.contains(id)
+                || changes.network_events.contains(id)
+                || changes.stops.contains_key(id);
+            if !has_more {
+                changes.container_ids.remove(id);
+            }
+        }
     }
 }
 
@@ -91,22 +106,36 @@ impl Queue {
 async fn follow(inventories: &Inventories, images: &ImageCatalog) -> Result<()> {
     let request = Request::get("/events").filter("event", ACTIONS);
     let events = JsonLines::new(inventories.site.local.call(request).await?);
-    let queue = Queue::default();
+    let queue = &inventories.queue;
+    *queue.changes.lock() = Changes::default();
     tokio::select! {
         biased;
-        result = read_events(images, events, &queue) => result,
-        () = follow_health(inventories, &queue) => Ok(()),
-        result = apply_changes(inventories, &queue) => result,
+        result = read_events(inventories, images, events) => result,
+        () = follow_health(inventories, queue) => Ok(()),
+        result = apply_changes(inventories, queue) => result,
     }
 }
 
-async fn read_events(catalog: &ImageCatalog, mut events: JsonLines, queue: &Queue) -> Result<()> {
+async fn read_events(
+    inventories: &Inventories,
+    catalog: &ImageCatalog,
+    mut events: JsonLines,
+) -> Result<()> {
     local::on_event(catalog, None).await;
-    let failed = |error| catalog.site.local.unreachable(&error);
+    let (queue, failed) = (&inventories.queue, |error| {
+        catalog.site.local.unreachable(&error)
+    });
     while let Some(event) = events.next().await.map_err(failed)? {
         let (id, attributes) = (event["Actor"]["ID"].text(), &event["Actor"]["Attributes"]);
         match (event["Type"].text(), attributes["container"].as_str()) {
+            ("container", _) if attributes["name"].text().starts_with(labels::KEEPER_PREFIX) => {
+                let name =
+                    (event["Action"] == "destroy").then(|| attributes["name"].text().to_owned());
+                inventories.touched.lock().keepers.extend(name);
+            }
             ("container", _) => queue.add(|changes| {
+                inventories.touched.lock().containers.insert(id.to_owned());
+                (inventories.crashes.lock()).apply(&event, stop_command(&event).is_some());
                 changes.container_ids.insert(id.to_owned());
                 let is_early = ["die", "pause", "unpause"].contains(&event["Action"].text());
                 let has_ingress = Labels(attributes).is_set(label::INGRESS);
@@ -118,6 +147,7 @@ async fn read_events(catalog: &ImageCatalog, mut events: JsonLines, queue: &Queu
                 changes.stops.extend(stop_command(&event));
             }),
             ("network", Some(id)) => queue.add(|changes| {
+                inventories.touched.lock().containers.insert(id.to_owned());
                 changes.container_ids.insert(id.to_owned());
                 changes.network_events.insert(id.to_owned());
             }),
@@ -169,17 +199,18 @@ async fn apply_changes(inventories: &Inventories, queue: &Queue) -> Result<()> {
         ..Changes::default()
     };
     loop {
-        let needs_polling = refresh(inventories, changes).await?;
+        refresh(inventories, changes).await?;
         changes = loop {
+            let needs_polling = inventories.local.lock().await.needs_polling();
             match needs_polling {
                 true => drop(timeout(POLL_INTERVAL, queue.added.notified()).await),
                 false => queue.added.notified().await,
             }
             sleep(BATCH_TIME).await;
             let local = &inventories.local;
-            let unstarted = local.lock().await.due_for_start(POLL_INTERVAL);
+            let due = local.lock().await.due_for_check(inventories, POLL_INTERVAL);
             let mut changes = std::mem::take(&mut *queue.changes.lock());
-            changes.container_ids.extend(unstarted);
+            changes.container_ids.extend(due);
             let duplicates = &inventories.site.cluster.applications().duplicates;
             changes.paths = (duplicates.iter()).any(|found| found.kind == DuplicateKind::Path);
             if changes != Changes::default() {
@@ -199,6 +230,9 @@ async fn engine_info(inventories: &Inventories) -> Result<EngineInfo> {
     let parse = |field: &str| version[field].text().parse().ok();
     let max = parse("ApiVersion").ok_or_else(|| Error::internal("the engine has no version"))?;
     let min = parse("MinAPIVersion").unwrap_or(ApiVersion(1, 24));
+    info["DockerRootDir"]
+        .text()
+        .clone_into(&mut inventories.health.lock().data_directory);
     let mut components = version["Components"].items().iter();
     Ok(EngineInfo {
         version: version["Version"].text().to_owned(),
@@ -208,6 +242,8 @@ async fn engine_info(inventories: &Inventories) -> Result<EngineInfo> {
         socket: site.config.socket.clone(),
         joined: inventories.joined,
         is_stopped: false,
+        probed_fault: None,
+        standby_losses: 0,
         is_hidden: false,
         forwards_ports: site.cluster.overlay().capabilities().published_ports,
         replaces_containers: site.cluster.overlay().capabilities().redirects,
@@ -217,11 +253,19 @@ async fn engine_info(inventories: &Inventories) -> Result<EngineInfo> {
     })
 }
 
-/// Applies changes to the local inventory, and publishes it. Returns
-/// [`LocalInventory::needs_polling`].
-async fn refresh(inventories: &Inventories, changes: Changes) -> Result<bool> {
+/// Applies changes to the local inventory, and publishes it.
+async fn refresh(inventories: &Inventories, changes: Changes) -> Result<()> {
     let local = &mut *inventories.local.lock().await;
+    let ids = changes.container_ids.clone();
+    inventories.queue.skip(&ids);
+    // A request for this refresh can be cancelled, or fail.
+    let unread = scopeguard::guard((), |()| {
+        inventories
+            .queue
+            .add(|changes| changes.container_ids.extend(ids))
+    });
     local.update(inventories, changes).await?;
+    scopeguard::ScopeGuard::into_inner(unread);
     if !local.newly_vanished.is_empty() {
         let reports = local.newly_vanished.iter();
         let reports = reports.map(|vanished| (vanished.id.clone(), vanished.clone()));
@@ -231,20 +275,23 @@ async fn refresh(inventories: &Inventories, changes: Changes) -> Result<bool> {
             local.newly_vanished.clear();
         }
     }
-    publish(inventories, local).await?;
-    Ok(local.needs_polling())
+    if local.needs_polling() {
+        inventories.queue.add(|_| {});
+    }
+    publish(inventories, local).await
 }
 
 impl Inventories {
     /// Publishes the current state of the volumes, and of the container that the request names.
     pub(crate) async fn refresh_on_request(&self, request: Refresh) -> Result<()> {
         let changes = Changes {
-            volumes: true,
+            volumes: !request.skip_volumes,
             are_dismissed: request.stopped,
+            are_untried: request.skip_volumes && !request.stopped,
             container_ids: request.container.into_iter().collect(),
             ..Changes::default()
         };
-        refresh(self, changes).await.map(drop)
+        refresh(self, changes).await
     }
 
     /// Publishes the current state of the containers with these ids.
@@ -253,11 +300,11 @@ impl Inventories {
             container_ids: ids.iter().map(ToString::to_string).collect(),
             ..Changes::default()
         };
-        refresh(self, changes).await.map(drop)
+        refresh(self, changes).await
     }
 
     /// Changes a part of this node's inventory that is not stored, and publishes it.
-    async fn amend(&self, change: impl FnOnce(&mut Inventory)) -> Result<()> {
+    pub(crate) async fn amend(&self, change: impl FnOnce(&mut Inventory)) -> Result<()> {
         let local = &mut *self.local.lock().await;
         change(&mut local.inventory);
         publish(self, local).await
@@ -299,6 +346,15 @@ impl Inventories {
         let _ = self.amend(report).await;
     }
 
+    /// Publishes the first line of the error with which the takeover of a container has failed. The further lines are from its log.
+    pub(crate) async fn report_failed_takeover(&self, id: &str, error: &Error) {
+        let line = error.message.lines().next().unwrap_or_default();
+        let reason = format!("{line:.MAX_REASON_CHARACTERS$}");
+        let _ = self
+            .amend(|own| drop(own.failed_takeovers.insert(id.to_owned(), reason)))
+            .await;
+    }
+
     /// Stores and publishes a change of this node's state.
     pub(crate) async fn change(&self, change: impl FnOnce(&mut StoredState)) -> Result<()> {
         let local = &mut *self.local.lock().await;
@@ -312,6 +368,7 @@ impl Inventories {
 async fn publish(inventories: &Inventories, local: &mut LocalInventory) -> Result<()> {
     if let Some(info) = &mut local.inventory.info {
         info.is_hidden = inventories.site.is_hidden();
+        info.probed_fault = inventories.health.lock().fault();
     }
     let stored = &inventories.stored;
     stored.get().apply_to(&mut local.inventory);
@@ -319,20 +376,24 @@ async fn publish(inventories: &Inventories, local: &mut LocalInventory) -> Resul
     let discovery = inventories.site.cluster.discovery();
     let records = records::encode(&local.inventory);
     let published = &mut local.published;
-    // The index names the other records, so it is published last, when they have arrived.
+    // The index names the other records, so it is published when they have arrived. Records that it no longer names are ignored.
     for is_index in [false, true] {
         let changed = Vec::from_iter(records.iter().filter(|(key, value)| {
             (*key == INDEX_KEY) == is_index && published.get(*key) != Some(value)
         }));
-        published.extend(changed.iter().map(|&(key, _)| (key.clone(), String::new())));
+        let surplus = published
+            .keys()
+            .filter(|key| is_index && !records.contains_key(*key));
+        let surplus = Vec::from_iter(surplus.cloned());
+        let keys = changed.iter().map(|(key, _)| *key).chain(&surplus);
+        published.extend(keys.map(|key| (key.clone(), String::new())));
         let writes = changed.into_iter();
         let writes = writes.map(|(key, value)| discovery.publish(key, Bytes::from(value.clone())));
-        try_join_all(Vec::from_iter(writes)).await?;
-    }
-    let all = published.iter_mut();
-    for (key, value) in all.filter(|(key, _)| !records.contains_key(*key)) {
-        value.clear();
-        discovery.retract(key).await?;
+        let retractions = Vec::from_iter(surplus.iter().map(|key| discovery.retract(key)));
+        tokio::try_join!(
+            try_join_all(Vec::from_iter(writes)),
+            try_join_all(retractions)
+        )?;
     }
     *published = records;
     Ok(())

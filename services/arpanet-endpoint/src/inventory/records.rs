@@ -52,6 +52,10 @@ pub(super) fn encode(inventory: &Inventory) -> Records {
     let removals = inventory.removals.iter();
     let removals = removals.map(|removal| (&removal.key, removal));
     add_lists(&mut records, "removals", removals);
+    let stops = inventory.stops.iter().map(|stop| (&stop.id, stop));
+    add_lists(&mut records, "stops", stops);
+    let failures = (inventory.failed_takeovers.iter()).map(|failure| (failure.0, failure));
+    add_lists(&mut records, "failed-takeovers", failures);
     let transfers = inventory.transfers.iter();
     let transfers = transfers.map(|transfer| (&transfer.id, transfer));
     add_lists(&mut records, "transfers", transfers);
@@ -131,6 +135,8 @@ pub(super) fn decode(records: &Records) -> Inventory {
         volumes: by_key(volumes, |volume| &volume.name),
         paths: by_key(paths, |used| &used.path),
         removals: items(records, "removals").collect(),
+        stops: items(records, "stops").collect(),
+        failed_takeovers: items::<(String, String)>(records, "failed-takeovers").collect(),
         stuck_removals: by_key(stuck_removals, |stuck| &stuck.object),
         transfers: items(records, "transfers").collect(),
         kept_networks: items(records, "kept-networks").collect(),
@@ -173,6 +179,8 @@ mod tests {
                 socket: "/run/arpanet2/docker.sock".into(),
                 joined: 1,
                 is_stopped: false,
+                probed_fault: None,
+                standby_losses: 0,
                 is_hidden: false,
                 forwards_ports: true,
                 replaces_containers: true,

@@ -1,16 +1,17 @@
 //! Combines members, their records and the stored inventories into the current [`Nodes`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::cluster::CallTransport;
 use arpanet_core::discovery::{Member, MemberState, Record, RecordKey};
 use arpanet_core::roster::NodePublicKey;
-use arpanet_core::watch::Watch;
+use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{Cluster, NodeAddr, Result};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
+use super::node_files::{self, NodeFiles};
 use super::records::{self, PREFIX, Records};
 use super::{Inventories, StoredNode, vanished};
 use crate::model::Inventory;
@@ -24,10 +25,10 @@ pub(super) struct Tracker {
     inventories: Arc<Inventories>,
     peers: Arc<dyn CallTransport>,
     discovered: Discovered,
-    /// The last inventory of each node. The state file has the same content, unless the disk is
-    /// full.
+    /// The last inventory of each node.
     seen: BTreeMap<NodeAddr, SeenNode>,
     former: BTreeMap<NodeAddr, SeenNode>,
+    files: NodeFiles,
 }
 
 /// The members, and the records with their inventories, as discovery has last reported them.
@@ -37,6 +38,8 @@ pub(super) struct Discovered {
     record_changes: Watch<(NodeAddr, RecordKey), Record>,
     members: BTreeMap<NodeAddr, Member>,
     pub(super) records: BTreeMap<(NodeAddr, RecordKey), Record>,
+    /// The nodes whose records have changed since the tracker has read them.
+    changed: BTreeSet<NodeAddr>,
 }
 
 impl Discovered {
@@ -50,6 +53,7 @@ impl Discovered {
             record_changes,
             members: BTreeMap::new(),
             records: BTreeMap::new(),
+            changed: BTreeSet::new(),
         })
     }
 
@@ -66,7 +70,15 @@ impl Discovered {
             change?.apply_to(&mut self.members);
         }
         while let Some(change) = self.record_changes.try_next() {
-            change?.apply_to(&mut self.records);
+            let change = change?;
+            match &change {
+                Change::Upsert((node, _), _) | Change::Removed((node, _)) => {
+                    self.changed.extend([*node])
+                }
+                Change::Snapshot(all) => self.changed.extend(all.keys().map(|(node, _)| *node)),
+                _ => {}
+            }
+            change.apply_to(&mut self.records);
         }
         Some(())
     }
@@ -95,34 +107,73 @@ impl Tracker {
         inventories: Arc<Inventories>,
         peers: Arc<dyn CallTransport>,
     ) -> Result<Self> {
-        let stored = inventories.own();
+        let (stored, site) = (inventories.own(), &inventories.site);
+        let (mut files, in_files) = NodeFiles::open(&site.config.state_dir).await?;
+        for node in stored
+            .nodes
+            .iter()
+            .filter(|node| node.address != site.local.node)
+        {
+            files.note_change(node.address, true);
+        }
         let decode = |node: &StoredNode| (node.address, SeenNode::new(node.clone()));
         let mut tracker = Self {
-            discovered: Discovered::watch(&inventories.site.cluster).await?,
-            seen: stored.nodes.iter().map(decode).collect(),
+            discovered: Discovered::watch(&site.cluster).await?,
+            seen: in_files.iter().chain(&stored.nodes).map(decode).collect(),
             former: stored.former.iter().map(decode).collect(),
+            files,
             inventories,
             peers,
         };
-
         tracker.update().await;
         Ok(tracker)
     }
 
     pub(super) async fn run(mut self) {
         while let Some(is_node_away) = self.update().await {
-            let [nodes, former] = [&self.seen, &self.former]
-                .map(|all| all.values().map(|node| node.stored.clone()).collect());
-            let stored = &self.inventories.stored;
-            let change = stored.change(|state| (state.nodes, state.former) = (nodes, former));
-            if let Err(error) = change.await {
+            if let Err(error) = self.store().await {
                 tracing::warn!(%error, "could not store the volumes and containers of other nodes");
             }
+            let deadline = self.files.deadline();
             tokio::select! {
                 () = self.discovered.changed() => {}
                 () = sleep(ROSTER_INTERVAL), if is_node_away => {}
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
             }
         }
+    }
+
+    /// A file is replaced only after `endpoint.json` has its content as a former inventory, if it needs that.
+    async fn store(&mut self) -> Result<()> {
+        let mut result = self.store_own().await;
+        let due = self.files.due();
+        for node in &due {
+            let content = self.seen.get(node).map(|seen| seen.stored.clone());
+            let written = self.files.write(*node, content).await;
+            result = result.and(written);
+        }
+        match due.is_empty() {
+            true => result,
+            false => result.and(self.store_own().await),
+        }
+    }
+
+    async fn store_own(&self) -> Result<()> {
+        let local = self.inventories.site.local.node;
+        let former = self
+            .former
+            .values()
+            .map(|node| node.stored.clone())
+            .collect();
+        let own = self.seen.get(&local).map(|node| node.stored.clone());
+        let change = self.inventories.stored.change(|state| {
+            state
+                .nodes
+                .retain(|node| node.address != local && self.files.is_outdated(node.address));
+            state.nodes.extend(own);
+            state.former = former;
+        });
+        change.await
     }
 
     /// Applies all changes, and returns whether a node is away. Returns `None` after discovery has stopped.
@@ -138,7 +189,8 @@ impl Tracker {
         // An empty roster means that discovery is stopping, and not that all nodes were removed.
         if roster.holders().next().is_some() {
             let is_removed = |address: &NodeAddr, _: &mut SeenNode| !names.contains_key(address);
-            for (_, node) in Vec::from_iter(self.seen.extract_if(.., is_removed)) {
+            for (address, node) in Vec::from_iter(self.seen.extract_if(.., is_removed)) {
+                self.note_change(address, true);
                 self.retire(node);
             }
         }
@@ -160,6 +212,7 @@ impl Tracker {
                     let mut engine = engine.unwrap_or_else(|| self.connect(address));
                     (engine.name, engine.versions) = (name.as_str().into(), Some(info.api));
                     engine.capability = info.capability();
+                    engine.set_fault(info.probed_fault);
                     Some(engine)
                 }
                 _ => None,
@@ -191,9 +244,40 @@ impl Tracker {
         key: Option<NodePublicKey>,
         is_up: bool,
     ) -> Option<Arc<Inventory>> {
+        let earlier = self
+            .seen
+            .get(&address)
+            .filter(|node| key.is_none() || node.stored.key == key);
+        let earlier = earlier.map(|node| Arc::clone(&node.inventory));
+        if !self.discovered.changed.remove(&address) && earlier.is_some() {
+            return earlier;
+        }
+        let current = self.read_inventory(address, key, is_up);
+        match (&earlier, &current) {
+            (Some(old), Some(new)) if Arc::ptr_eq(old, new) => {}
+            (Some(old), Some(new)) => self.note_change(address, node_files::is_urgent(old, new)),
+            (_, Some(_)) => self.note_change(address, true),
+            _ => {}
+        }
+        current
+    }
+
+    fn note_change(&mut self, node: NodeAddr, is_urgent: bool) {
+        if node != self.inventories.site.local.node {
+            self.files.note_change(node, is_urgent);
+        }
+    }
+
+    fn read_inventory(
+        &mut self,
+        address: NodeAddr,
+        key: Option<NodePublicKey>,
+        is_up: bool,
+    ) -> Option<Arc<Inventory>> {
         let published = records::of_node(address, &self.discovered.records);
         let mut seen = self.seen.remove(&address);
         if let Some(earlier) = seen.take_if(|node| key.is_some() && node.stored.key != key) {
+            self.note_change(address, true);
             self.retire(earlier);
         }
         let stored = seen.as_ref().map(|node| node.stored.records.clone());

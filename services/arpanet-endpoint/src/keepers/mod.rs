@@ -84,16 +84,18 @@ pub(crate) async fn keep(
     // A retry cannot bring back a missing image, so that error is wrapped in `Ok` to end the
     // attempts.
     let attempt = || async {
+        let inspected = site.local.inspect(&keeper.name).await;
+        match inspected.unless(Fault::NotFound)? {
+            Some(existing) if existing.is_running() => return Ok(Ok(())),
+            Some(_) => remove(&site.local, &keeper.name).await?,
+            None => {}
+        }
         match keeper.image_settings().await {
             Err(error) => Ok(Err(error)),
             Ok(settings) => keeper.start(settings).await.map(Ok),
         }
     };
-    let inspected = site.local.inspect(&keeper.name).await;
-    let existing = inspected.unless(Fault::NotFound)?;
-    if !existing.is_some_and(|existing| existing.is_running()) {
-        outlast_prunes(attempt).await??;
-    }
+    outlast_prunes(attempt).await??;
     let names = keeper.volumes.keys().map(|name| (*name).to_owned());
     let add = |claim: &mut Claim| claim.volumes.extend(names);
     inventories.claims.change(owner, add).await
@@ -212,10 +214,9 @@ impl Keeper<'_> {
         Ok(self.engine.image(image).await?["Config"].take())
     }
 
-    /// Creates and starts the keeper, after removing a stopped one with the same name.
+    /// Creates and starts the keeper.
     async fn start(&self, image_settings: Value) -> Result<()> {
         let (engine, name) = (self.engine, &self.name);
-        remove(engine, name).await?;
         let image = match self.image {
             Some(id) => id.to_owned(),
             None => self.import_image().await?,

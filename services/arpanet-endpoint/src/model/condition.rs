@@ -110,8 +110,13 @@ impl Condition {
     }
 
     pub(crate) fn caused(state: ServingState, cause: Cause) -> Self {
-        let mut condition = Self::failed(state, cause);
-        condition.cause = Some(cause);
-        condition
+        Self::failed(state, cause).with_cause(cause)
+    }
+
+    pub(crate) fn with_cause(self, cause: Cause) -> Self {
+        Self {
+            cause: Some(cause),
+            ..self
+        }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use arpanet_core::NodeAddr;
-use arpanet_core::application::StuckRemoval;
+use arpanet_core::application::{EngineFault, StuckRemoval};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -23,6 +23,10 @@ pub(crate) struct Inventory {
     pub(crate) volumes: BTreeMap<String, VolumeSummary>,
     /// Containers of other nodes that clients of this one have removed.
     pub(crate) removals: BTreeSet<Removal>,
+    /// Containers of other nodes that clients of this one have stopped while they were lost.
+    pub(crate) stops: BTreeSet<Stop>,
+    /// Why this node could not take over containers, as the start of each error by the container's id.
+    pub(crate) failed_takeovers: BTreeMap<String, String>,
     /// The removals that this node's engine keeps refusing, by their objects.
     pub(crate) stuck_removals: BTreeMap<String, StuckRemoval>,
     pub(crate) paths: BTreeMap<String, UsedPath>,
@@ -32,7 +36,7 @@ pub(crate) struct Inventory {
     pub(crate) kept_networks: BTreeSet<String>,
     /// The disappearances of containers on any node that this one has noticed, by their ids.
     pub(crate) vanished: BTreeMap<String, Vanished>,
-    /// The ids of the latest disappearances that need no attention.
+    /// The ids of the latest disappearances that need no attention, and of the [stops](Stop) that this node has applied.
     pub(crate) settled: BTreeSet<String>,
 }
 
@@ -87,9 +91,15 @@ pub(crate) struct EngineInfo {
     /// When the node has joined, joined again or lost its state, in milliseconds since 1970. Zero if that was with version 0.1.2.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) joined: i64,
-    /// Whether the engine does not respond to its agent.
+    /// Whether the engine refuses the connections of its agent.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_stopped: bool,
+    /// Any other fault. Read this through [`fault`](Self::fault).
+    #[serde(default, rename = "fault", skip_serializing_if = "is_default")]
+    pub(crate) probed_fault: Option<EngineFault>,
+    /// Changes when the node has lost something that it keeps as a deputy. The other nodes then check their recipes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) standby_losses: u64,
     /// Whether the node rejects the requests of others, after `arpanet2 hide docker`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_hidden: bool,
@@ -108,6 +118,15 @@ pub(crate) struct EngineInfo {
 }
 
 impl EngineInfo {
+    pub(crate) fn fault(&self) -> Option<EngineFault> {
+        (self.is_stopped.then_some(EngineFault::Stopped)).or(self.probed_fault)
+    }
+
+    /// Whether the engine serves requests. Its disk can be full.
+    pub(crate) fn responds(&self) -> bool {
+        matches!(self.fault(), None | Some(EngineFault::DiskFull))
+    }
+
     pub(crate) fn capability(&self) -> Capability {
         match self.published_capability {
             Some(capability) => capability,
@@ -177,13 +196,29 @@ impl Removal {
     }
 }
 
-/// The removals of all nodes that have not been applied yet.
+/// A container to stop when its node returns.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Stop {
+    /// Identifies the command.
+    pub(crate) id: String,
+    pub(crate) node: NodeAddr,
+    /// See [`AnyContainer::key`].
+    pub(crate) key: String,
+}
+
+/// The removals and stops of all nodes that have not been applied yet.
 #[derive(Debug, Default)]
 pub(crate) struct Removals {
     pub(crate) pending: BTreeSet<Removal>,
+    pub(crate) stops: BTreeSet<Stop>,
 }
 
 impl Removals {
+    /// Whether a container counts as stopped.
+    pub(crate) fn stops(&self, container: &dyn AnyContainer) -> bool {
+        self.stops.iter().any(|stop| stop.key == container.key())
+    }
+
     /// Whether a container counts as removed.
     pub(crate) fn covers(&self, container: &dyn AnyContainer) -> bool {
         let mut pending = self.pending.iter();

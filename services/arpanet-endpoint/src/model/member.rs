@@ -1,11 +1,12 @@
 //! The containers of a service, as far as their replacement depends on them.
 
+use arpanet_core::application::ServingState;
 use arpanet_core::replacement::Suffix;
 use arpanet_core::{AppAddr, NodeAddr};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{AnyContainer, Place, addresses};
+use super::{AnyContainer, ContainerSummary, Place, addresses};
 use crate::docker::{Container, Json, Labels, Status, labels};
 
 /// Why a container replaces another one, and how.
@@ -102,6 +103,8 @@ pub(crate) struct Member {
     pub(crate) is_broken: bool,
     /// Whether its node is unreachable. Its state is then the last known one.
     pub(crate) is_lost: bool,
+    /// Whether it is lost only with its engine, and still gets traffic.
+    pub(crate) serves_unseen: bool,
 }
 
 impl Member {
@@ -111,6 +114,15 @@ impl Member {
             has_started: container.status() != Status::Created,
             is_lost: false,
             ..Self::lost(node, container)
+        }
+    }
+
+    /// Describes a container of a reachable node by its inventory.
+    pub(crate) fn published(node: NodeAddr, known: &ContainerSummary) -> Self {
+        Self {
+            has_started: known.state() != ServingState::Created,
+            is_lost: false,
+            ..Self::lost(node, known)
         }
     }
 
@@ -131,6 +143,7 @@ impl Member {
             is_running: container.is_running(),
             is_broken: false,
             is_lost: true,
+            serves_unseen: false,
         }
     }
 

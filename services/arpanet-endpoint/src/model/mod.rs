@@ -20,7 +20,7 @@ pub(crate) use self::identity::{
     AnyContainer, NO_PREDECESSOR, Place, ServiceId, split_temporary, temporary_name,
 };
 pub(crate) use self::inventory::{
-    EngineInfo, Inventory, Removal, Removals, UsedPath, Vanished, VolumeSummary, stable_hash,
+    EngineInfo, Inventory, Removal, Removals, Stop, UsedPath, Vanished, VolumeSummary, stable_hash,
 };
 pub(crate) use self::member::{Generation, Member, Order};
 pub(crate) use self::stamp::{OriginalRequest, Stamp, published_label};

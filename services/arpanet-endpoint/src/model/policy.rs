@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use arpanet_core::label;
+use arpanet_core::relocation::FailoverSettings;
 
 use crate::docker::Labels;
 use crate::error::{Error, Result};
@@ -55,6 +56,11 @@ pub(crate) fn is_disposable(labels: Labels<'_>) -> Result<bool> {
 /// Reads `arpanet.failover`.
 pub(crate) fn fails_over(labels: Labels<'_>) -> Result<Option<bool>> {
     flag(labels, label::FAILOVER)
+}
+
+/// Whether its label requests failover for a container, or else the setting for restart policies can.
+pub(crate) fn requests_failover(labels: Labels<'_>, settings: FailoverSettings) -> bool {
+    (fails_over(labels).ok().flatten()).unwrap_or(settings.by_restart_policy)
 }
 
 /// Reads `arpanet.update.timeout`.

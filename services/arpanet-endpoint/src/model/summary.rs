@@ -36,6 +36,9 @@ pub(crate) struct Details {
     /// Identifies the end of the run to which the condition refers.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) finished: String,
+    /// Whether it has ended without a command, while the agent was following it. Its restart policy can have hidden that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_exited: bool,
     /// The list is cut if it would not fit into a record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) data: Vec<Data>,
@@ -102,6 +105,12 @@ impl ContainerSummary {
 
     pub(crate) fn state(&self) -> ServingState {
         self.condition().state
+    }
+
+    /// Whether only an inspection can show that it has no [defect](super::Defect).
+    pub(crate) fn can_have_defect(&self) -> bool {
+        let has_exited = (self.details.as_ref()).is_none_or(|details| details.has_exited);
+        has_exited || !self.state().is_running()
     }
 
     pub(crate) fn protection(&self) -> Option<&Protection> {

@@ -13,7 +13,7 @@ use crate::decisions::occupants::Creation;
 use crate::decisions::request::ContainerRequest;
 use crate::decisions::survey::Survey;
 use crate::docker::{Container, labels};
-use crate::error::{Error, Result};
+use crate::error::{Error, Fault, Result};
 use crate::files::copies;
 use crate::inventory::{Found, Inventories};
 use crate::model::{AnyContainer, Place, Removal};
@@ -45,10 +45,13 @@ pub(crate) async fn create(services: &Services, request: ContainerRequest) -> Re
     let mut locks = BTreeSet::from_iter(volumes.map(ClusterLock::Volume));
     locks.extend((!request.name.is_empty()).then(|| ClusterLock::Container(request.name.clone())));
     let (mut lease, since) = (site.lock_all(locks).await?, Instant::now());
+    let mut recalled = (services.images).recall(request.settings.image(), &request.image_id);
     loop {
         lease.renew(site).await?;
         remove_abandoned(inventories, request).await?;
-        let survey = survey::take(services, request).await?;
+        let image = recalled.take();
+        let is_recalled = image.is_some();
+        let survey = survey::take(services, request, image).await?;
         let restarting =
             || (survey.predecessor.as_ref()).filter(|old| can_be_restarting(site, old, since));
         let is_absent =
@@ -56,6 +59,7 @@ pub(crate) async fn create(services: &Services, request: ContainerRequest) -> Re
         if !restarting().is_some_and(is_absent) {
             let attempt = || place_and_create(services, &survey, &lease);
             match survey.image.try_nodes(attempt).await {
+                Err(_) if is_recalled => continue,
                 Err(error)
                     if error.is_unavailable() && (restarting().is_some() || lease.is_lost()) => {}
                 result => return result,
@@ -71,7 +75,7 @@ pub(crate) async fn preview(
     request: ContainerRequest,
     earlier: &mut Vec<Creation>,
 ) -> Result<Plan> {
-    let survey = survey::take(services, &Arc::new(request)).await?;
+    let survey = survey::take(services, &Arc::new(request), None).await?;
     let plan = plan(&survey, earlier, &labels::new_id())?;
     earlier.push(Creation {
         occupant: plan.occupant.clone(),
@@ -85,7 +89,7 @@ fn can_be_restarting(site: &Site, predecessor: &Found, since: Instant) -> bool {
     let is_stateless = match predecessor {
         Found::Live(_, inspected) => inspected.data().is_empty(),
         Found::Lost(lost) => {
-            lost.summary.data.is_none() && lost.node.is(|info| !info.is_stopped && !info.is_hidden)
+            lost.summary.data.is_none() && lost.node.is(|info| info.responds() && !info.is_hidden)
         }
     };
     is_stateless && site.can_return(predecessor.node(), since)
@@ -93,13 +97,18 @@ fn can_be_restarting(site: &Site, predecessor: &Found, since: Instant) -> bool {
 
 /// Removes the successor that an interrupted command has left under the same temporary name. Its client does not see it.
 async fn remove_abandoned(inventories: &Inventories, request: &ContainerRequest) -> Result<()> {
-    if request.predecessor.is_some()
-        && let Ok(Found::Live(engine, found)) = inventories.find(&request.name).await
-        && found.place() == Place::Temporary
-    {
-        engine.remove(found.id(), RemovalOptions::PLAIN).await?;
+    if request.predecessor.is_none() {
+        return Ok(());
     }
-    Ok(())
+    match inventories.find(&request.name).await {
+        Ok(found) if found.container().place() != Place::Temporary => Ok(()),
+        Ok(Found::Live(engine, found)) => engine.remove(found.id(), RemovalOptions::PLAIN).await,
+        Ok(Found::Lost(lost)) => {
+            let removal = Removal::new(lost.node.address, lost.summary.key());
+            inventories.remove_later(removal).await
+        }
+        Err(_) => Ok(()),
+    }
 }
 
 async fn place_and_create(services: &Services, survey: &Survey, lease: &Lease) -> Result<Created> {
@@ -173,11 +182,25 @@ async fn apply(
         Ok(created) => created,
         Err(error) => {
             undo(services, target, plan, &error).await?;
+            // An engine that hangs can have created the volumes, which must not exist twice.
+            let hangs = target.hangs() && plan.volumes.is_empty();
+            if hangs || matches!(error.fault, Fault::Internal | Fault::DiskFull) {
+                survey
+                    .image
+                    .attempts
+                    .lock()
+                    .fail_to_create(target.node, &error);
+            }
             return Err(error);
         }
     };
     if plan.is_announced {
-        target.announce(&[created.id()]).await?;
+        match survey.request.volumes().is_empty() {
+            // Its protection has announced it, unless that has failed.
+            true if plan.is_kept && services.site.nodes().container(created.id()).is_some() => {}
+            true => target.announce_container(created.id()).await?,
+            false => target.announce(&[created.id()]).await?,
+        }
         for volume in &survey.volumes {
             let _ = volume.remove_requests().await;
         }

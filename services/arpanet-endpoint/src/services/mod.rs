@@ -21,6 +21,7 @@ pub(crate) mod removals;
 pub(crate) mod replacement;
 pub(crate) mod spares;
 pub(crate) mod start;
+mod stops;
 pub(crate) mod successor;
 mod survey;
 mod sweep;

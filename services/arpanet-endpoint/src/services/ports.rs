@@ -15,7 +15,7 @@ use super::start::Inspected;
 use crate::decisions::creation::Plan;
 use crate::docker::{Binding, Container, Settings, Status};
 use crate::error::{Error, Fault, Optional, Result};
-use crate::model::{AnyContainer, Member};
+use crate::model::{AnyContainer, Member, Place};
 use crate::transport::{Change, ClusterLock, LocalLock, Parameters, Site, Verb, peer_requests};
 
 /// Time in which a port becomes free after its container has stopped on another node.
@@ -71,6 +71,19 @@ impl Ports {
         &(&self.at_home() | &self.ingress) | &self.bound
     }
 
+    /// Whether other containers of its service have all these ports, and share them.
+    fn are_held(&self, site: &Site, home: NodeAddr) -> bool {
+        let mut held = [site.cluster.ingress(), site.cluster.published_ports()].concat();
+        held.retain(|entry| entry.service.eq_ignore_ascii_case(&self.owner));
+        let is_held = |port: &PublicPort, home| {
+            held.iter()
+                .any(|entry| entry.port == *port && entry.home == home)
+        };
+        self.bound.is_empty()
+            && self.ingress.iter().all(|port| is_held(port, None))
+            && self.at_home().iter().all(|port| is_held(port, Some(home)))
+    }
+
     fn taken(&self, port: PublicPort, node: &str, holder: &str) -> Error {
         // Clients recognize Docker's words.
         let name = &self.name;
@@ -100,8 +113,11 @@ impl Inspected<'_> {
             Some(forwarded) => homes::current(&site.cluster, forwarded.home, container.key()),
             None => engine.node,
         };
-        let can_check =
-            !ports.all().is_empty() && nodes.info(home).is_some_and(|info| info.forwards_ports);
+        // The locks of the check would let the successors of a service start only one after another.
+        let is_inherited = container.place() == Place::Next && ports.are_held(site, home);
+        let can_check = !ports.all().is_empty()
+            && !is_inherited
+            && nodes.info(home).is_some_and(|info| info.forwards_ports);
         if let Some(home) = nodes.engine(home).filter(|_| can_check) {
             let locks = ports.ingress.first().copied().map(ClusterLock::Ingress);
             let _lease = site.lock_all(locks.into_iter().collect()).await?;

@@ -176,7 +176,7 @@ async fn check(
 }
 
 /// Returns all containers of this node, except for keepers and those that count as removed.
-async fn neighbours(services: &Services) -> Result<Vec<Neighbour>> {
+pub(super) async fn neighbours(services: &Services) -> Result<Vec<Neighbour>> {
     let (engine, removals) = (&services.site.local, services.inventories.removals());
     let mut known = services.dependencies.lock().clone();
     let (mut started, mut all) = (BTreeMap::new(), Vec::new());

@@ -16,6 +16,7 @@ use super::relocation::transfer::arrivals::Arrivals;
 use super::removals::PendingRemovals;
 use super::replacement::upkeep::Upkeep;
 use super::spares::Spares;
+use super::stops::PendingStops;
 use super::sweep::Sweep;
 
 /// When a duty must look again.
@@ -40,6 +41,7 @@ pub(super) trait Duty: Default + Send + 'static {
 pub(super) fn start(services: &Arc<Services>) {
     run::<Upkeep>(services);
     run::<PendingRemovals>(services);
+    run::<PendingStops>(services);
     run::<Spares>(services);
     run::<Deputies>(services);
     run::<Standby>(services);

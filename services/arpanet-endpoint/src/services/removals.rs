@@ -33,6 +33,7 @@ pub(crate) async fn remove(inventories: Arc<Inventories>, request: Remove) -> Re
     }
     let nodes = site.nodes();
     site.local.remove_in_engine(&container, options).await?;
+    inventories.note_removal(id);
     // A full disk must not fail a removal. The reconciler repeats these steps.
     let _ = spares::discard(&inventories, key).await;
     if let Some((node, known)) = nodes.container(id) {
@@ -41,8 +42,8 @@ pub(crate) async fn remove(inventories: Arc<Inventories>, request: Remove) -> Re
             true => inventories.note_loss(known).await,
             false => inventories.settle_removed(node, known).await,
         };
-        // Its deputies then release its image before the client's next request.
-        if known.protection().is_some() {
+        // A client then sees its removal from any node, and the deputies release its image before the client's next request.
+        if site.inventory().containers.contains_key(id) {
             let _ = inventories.refresh_containers(&[id]).await;
         }
     }

@@ -17,6 +17,7 @@ use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::{Inventories, Owner, cause};
 use crate::keepers;
 use crate::model::{AnyContainer, ContainerSummary, Order, Place, temporary_name};
+use crate::transport::requests::Refresh;
 use crate::transport::store::{self, Stored};
 use crate::transport::{Engine, LocalLock, RemovalOptions, Selection, Site, outlast_prunes};
 
@@ -52,14 +53,23 @@ pub(crate) async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
     }
     inventories.spares_changed.notify_one();
     // If a prune has removed the container meanwhile, and then an unused volume, the keeper has got an empty one.
-    if engine.lacks(id).await && !(are_in_use && kept.is_ok()) {
+    if !(are_in_use && kept.is_ok()) && engine.lacks(id).await {
         return kept.and(Err(Error::not_found(format!("No such container: {id}"))));
     }
     store::write(site, Stored::Spare, key, &container).await?;
     drop(lock);
-    // Only the inventory notices a later removal, so it must know the container.
-    inventories.refresh_containers(&[id]).await?;
-    find(inventories, key).await?;
+    // Only the inventory notices a later removal, so it must know the container. No prune has removed a running one meanwhile.
+    if !container.is_running() || !inventories.lists(id) {
+        let refresh = Refresh {
+            container: vec![id.to_owned()],
+            stopped: false,
+            skip_volumes: true,
+        };
+        inventories.refresh_on_request(refresh).await?;
+    }
+    if !inventories.lists(id) {
+        find(inventories, key).await?;
+    }
     kept
 }
 
@@ -69,7 +79,9 @@ pub(super) async fn discard(inventories: &Inventories, key: &str) -> Result<()> 
         store::remove(&inventories.site, Stored::Spare, key).await?;
         keepers::release(inventories, &Owner::Spare(key.to_owned())).await?;
         // The inventory has kept the container, also if it is missing.
-        if let Some(known) = summary(&inventories.site, key) {
+        if let Some(known) =
+            summary(&inventories.site, key).filter(|known| !inventories.lists(&known.id))
+        {
             inventories.refresh_containers(&[&known.id]).await?;
         }
     }
@@ -177,9 +189,29 @@ fn summary(site: &Site, key: &str) -> Option<ContainerSummary> {
     containers.find(|known| known.key() == key).cloned()
 }
 
+/// Ends the protection of a successor that runs under its name. The inventory suffices for this usual end of a spare.
+async fn has_taken_over(inventories: &Inventories, key: &str) -> Result<bool> {
+    let site = &inventories.site;
+    let _lock = site.lock_locally(LocalLock::Spare(key)).await;
+    let spare = store::read::<Container>(site, Stored::Spare, key).await?;
+    let has_started = |(spare, known): (Container, ContainerSummary)| {
+        let is_serving = known.is_running && known.place() == Place::Current;
+        spare.status() == Status::Created && is_serving && inventories.lists(&known.id)
+    };
+    let is_over =
+        spare.zip(summary(site, key)).is_some_and(has_started) && !is_leaving(inventories, key);
+    if is_over {
+        discard(inventories, key).await?;
+    }
+    Ok(is_over)
+}
+
 /// Restores a container, or ends its protection if it no longer waits for a start.
 async fn maintain(inventories: &Inventories, key: &str, age: Duration) -> Result<()> {
     let site = &inventories.site;
+    if has_taken_over(inventories, key).await? {
+        return Ok(());
+    }
     let Some(listed) = find(inventories, key).await? else {
         return Ok(());
     };
@@ -231,20 +263,33 @@ impl Duty for Spares {
     async fn pass(&mut self, services: &Arc<Services>) -> Wake {
         let inventories = &services.inventories;
         for known in services.site.inventory().containers.values() {
-            if known.place().suffix().is_some() && !inventories.claims.has_spare(known.key()) {
+            if known.place().suffix().is_some()
+                && !inventories.claims.has_spare(known.key())
+                && inventories.lists(&known.id)
+            {
                 let _ = keep(inventories, &known.id).await;
             }
         }
         let (mut earlier, mut pause) = (std::mem::take(&mut self.since), CHECK_INTERVAL);
+        let missing = std::mem::take(&mut inventories.touched.lock().spares);
         for owner in inventories.claims.owners() {
             let Owner::Spare(key) = owner else { continue };
             let since = earlier.remove(&key).unwrap_or_else(Instant::now);
-            if let Err(error) = maintain(inventories, &key, since.elapsed()).await {
-                tracing::debug!(fault = ?error.fault, key, "could not check a protected container");
-                pause = RETRY_INTERVAL;
+            let can_end = match summary(&services.site, &key).map(|known| known.place()) {
+                None | Some(Place::Current) => true,
+                Some(Place::Temporary) => since.elapsed() >= CHECK_INTERVAL,
+                Some(_) => false,
+            };
+            if can_end || missing.contains(&key) {
+                if let Err(error) = maintain(inventories, &key, since.elapsed()).await {
+                    tracing::debug!(fault = ?error.fault, key, "could not check a protected container");
+                    inventories.touched.lock().spares.insert(key.clone());
+                    pause = RETRY_INTERVAL;
+                }
             }
             self.since.insert(key, since);
         }
+
         Wake::AtLocalChange((!self.since.is_empty()).then_some(pause))
     }
 }

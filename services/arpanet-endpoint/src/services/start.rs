@@ -10,7 +10,7 @@ use crate::inventory::{Inventories, duplicates};
 use crate::model::AnyContainer;
 use crate::networks;
 use crate::transport::requests::Refresh;
-use crate::transport::{Change, Engine, Hold, Parameters, Site, Verb};
+use crate::transport::{CALL_TIMEOUT, Change, Engine, Hold, Parameters, Site, Verb};
 
 /// An inspected container, with the engine that has it.
 #[derive(Clone, Copy, derive_more::Constructor)]
@@ -50,7 +50,12 @@ impl Inspected<'_> {
 
     /// Same as [`start`](Self::start), for a step that is repeated while the engine is unreachable. The inner error is that of any other failure.
     pub(super) async fn try_start(self, preferred: &[AppAddr]) -> Result<Result<(), String>> {
-        match self.start(preferred, &Parameters::default()).await {
+        let parameters = Parameters::default();
+        match self
+            .engine
+            .within(CALL_TIMEOUT, self.start(preferred, &parameters))
+            .await
+        {
             Err(error) if error.is_unavailable() => Err(error),
             result => Ok(result.map(drop).map_err(|error| error.to_string())),
         }
@@ -85,7 +90,7 @@ impl Inspected<'_> {
         let change = engine.act(Verb::Stop, container.id(), parameters).await?;
         // A crashed container is no longer expected, and its engine does not report that.
         if !container.is_running() && container.service().is_some() {
-            let refresh = Refresh::with([container.id().to_owned()], true);
+            let refresh = Refresh::with([container.id().to_owned()], true, true);
             let _ = engine.ask(refresh).await;
         }
         Ok(change)

@@ -15,26 +15,38 @@ use crate::docker::Status;
 use crate::error::{Fault, Optional, Result};
 use crate::files::ProjectFiles;
 use crate::files::paths::PathLocation;
-use crate::images::{missing_image, require, resolve};
+use crate::images::{ClusterImage, missing_image, require, resolve};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Dependencies};
 use crate::networks::LocalNetwork;
 use crate::transport::Selection;
 use crate::volumes::VolumeLocation;
 
+/// `image` is the result of an earlier lookup of its image.
+///
 /// # Errors
 /// If the name is in use, an image is missing, or something that the container uses is on an unreachable node.
-pub(super) async fn take(services: &Services, request: &Arc<ContainerRequest>) -> Result<Survey> {
+pub(super) async fn take(
+    services: &Services,
+    request: &Arc<ContainerRequest>,
+    image: Option<ClusterImage>,
+) -> Result<Survey> {
     let (site, inventories) = (&*services.site, &*services.inventories);
     let (started, nodes, mounts) = (Instant::now(), site.nodes(), request.paths());
     let names = request.volumes().into_iter();
     let volumes = Vec::from_iter(names.map(|name| VolumeLocation::find(inventories, name)));
     let paths = Vec::from_iter(mounts.iter().map(|mount| PathLocation::find(site, mount)));
     let find_predecessor = async { inventories.find(request.predecessor.as_ref()?).await.ok() };
+    let find_image = async {
+        match image {
+            None => resolve(&services.images, request.settings.image()).await,
+            image => Ok(image),
+        }
+    };
     let infallible =
         async { tokio::join!(join_all(paths), find_predecessor, site.cluster.nodes()) };
     let (image, (), occupants, volumes, ties, (paths, predecessor, statuses)) = tokio::try_join!(
-        resolve(&services.images, request.settings.image()),
+        find_image,
         inventories.check_name_is_free(&request.name),
         find_occupants(inventories, request),
         try_join_all(volumes),

@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::application::EngineFault;
 use arpanet_core::task::spawn_boxed;
 use bytes::Bytes;
 use hyper::header::LOCATION;
 use serde_json::Value;
-use tokio::time::{sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::pool::Pool;
@@ -22,6 +24,15 @@ use crate::model::Capability;
 
 /// The prefix of the routes that an endpoint serves to other endpoints.
 pub(crate) const PEER_PREFIX: &str = "/arpanet2/";
+/// The routes of an endpoint that do not need its engine.
+const AGENT_ROUTES: [&str; 4] = [
+    "lock",
+    "last-seen",
+    "images/identify",
+    "replacement/handover",
+];
+/// A client that only reads does not wait for an engine that lets a request, and then a ping, wait for this time each.
+const PATIENCE: Duration = Duration::from_millis(750);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -35,7 +46,11 @@ pub(crate) struct Engine {
     pub(crate) capability: Capability,
     /// Cancelled when the node goes down, which ends all requests.
     pub(crate) down: CancellationToken,
+    /// When this node has last seen it come up.
+    pub(crate) since: Instant,
     is_stalled: Arc<AtomicBool>,
+    /// The fault by which its own node has judged that the engine does not respond.
+    fault: watch::Sender<Option<EngineFault>>,
     engine: Arc<Pool>,
     endpoint: Arc<Pool>,
 }
@@ -52,7 +67,9 @@ impl Engine {
             name: name.into(),
             versions: None,
             capability: Capability::LATEST,
+            since: Instant::now(),
             is_stalled: Arc::default(),
+            fault: watch::Sender::default(),
             engine: Arc::new(Pool::new(engine, down.clone())),
             endpoint: Arc::new(Pool::new(endpoint, down.clone())),
             down,
@@ -67,17 +84,63 @@ impl Engine {
         if let (Some(version), Some(versions)) = (&mut request.version, self.versions) {
             *version = versions.nearest(*version);
         }
-        let pool = match request.path.starts_with(PEER_PREFIX) {
-            true => &self.endpoint,
-            false => &self.engine,
+        let route = request.path.strip_prefix(PEER_PREFIX);
+        let needs_engine = route.is_none_or(|route| !AGENT_ROUTES.contains(&route));
+        let pool = route.map_or(&self.engine, |_| &self.endpoint);
+        let (request, mut faults) = (request.into_http()?, self.fault.subscribe());
+        let fails = async { drop(faults.wait_for(Option::is_some).await) };
+        let response = tokio::select! {
+            biased;
+            () = fails, if needs_engine => return Err(self.unreachable(&"its node has noticed a fault")),
+            response = pool.send(request) => response,
         };
-        let response = pool.send(request.into_http()?).await;
         response.map_err(|error| {
             if error.kind() == io::ErrorKind::TimedOut {
                 self.mark_stalled();
             }
             self.unreachable(&error)
         })
+    }
+
+    /// Applies the verdict of the engine's node. While the engine hangs, requests fail at once, also those that already wait.
+    pub(crate) fn set_fault(&self, fault: Option<EngineFault>) {
+        let fault =
+            fault.filter(|fault| matches!(fault, EngineFault::Frozen | EngineFault::RuntimeHung));
+        (self.fault).send_if_modified(|earlier| std::mem::replace(earlier, fault) != fault);
+    }
+
+    /// Whether its node has judged that the engine hangs.
+    pub(crate) fn hangs(&self) -> bool {
+        self.fault.borrow().is_some()
+    }
+
+    /// Whether a request gets neither a response nor an error within a time, whatever the last verdict was.
+    pub(crate) async fn hangs_at(&self, path: &str, limit: Duration) -> bool {
+        let probe = async {
+            let response = self.engine.send(Request::get(path).into_http().ok()?).await;
+            read_body(response.ok()?.into_body()).await.ok()
+        };
+        timeout(limit, probe).await.is_err()
+    }
+
+    /// Waits for a request of a client that only reads, unless the engine seems to be frozen. Its node needs longer for a verdict.
+    pub(crate) async fn unless_frozen<T>(
+        &self,
+        request: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let seems_frozen = async {
+            loop {
+                sleep(PATIENCE).await;
+                if self.hangs_at("/_ping", PATIENCE).await {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            result = request => result,
+            () = seems_frozen => Err(self.unreachable(&"it does not answer a ping")),
+        }
     }
 
     /// Makes the next request to the engine use a new connection.
@@ -138,9 +201,10 @@ impl Engine {
 
     pub(crate) fn unreachable(&self, cause: &dyn std::fmt::Display) -> Error {
         let name = &self.name;
-        let error = Error::unavailable(match self.down.is_cancelled() {
-            true => format!("{name} is down"),
-            false => format!("the Docker engine of {name} does not respond: {cause}"),
+        let error = Error::unavailable(match *self.fault.borrow() {
+            _ if self.down.is_cancelled() => format!("{name} is down"),
+            Some(fault) => format!("{name} {fault}"),
+            None => format!("the Docker engine of {name} does not respond: {cause}"),
         });
         error.with_hint(format!("run arpanet2 doctor on {name}"))
     }

@@ -9,12 +9,17 @@ use arpanet_core::cluster::CallStream;
 use arpanet_core::runtime::PublishedPort;
 use futures_util::future::BoxFuture;
 use tokio::net::UnixStream;
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 /// The pause while the engine's queue of new connections is full.
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A file server that does not respond must not block requests.
 const PATH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A disk with less is full. For a small one, the limits are 1 % of its size.
+const MIN_FREE_BYTES: u64 = 64 << 20;
+const MIN_FREE_INODES: u64 = 1_000;
 
 /// A host with a Docker engine. Tests implement it to simulate one.
 pub trait EngineHost: std::fmt::Debug + Send + Sync {
@@ -26,6 +31,12 @@ pub trait EngineHost: std::fmt::Debug + Send + Sync {
 
     /// Returns the directory in which this process finds the files that the engine has at `/`. `None` if that is unknown.
     fn root(&self) -> BoxFuture<'_, Option<PathBuf>>;
+
+    /// Whether the file system with a directory of the engine has no room for a container. The default is false.
+    fn is_full<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, bool> {
+        let _ = directory;
+        Box::pin(async { false })
+    }
 
     /// Whether the engine could bind the port of the host.
     fn is_port_free(&self, port: PublishedPort) -> bool;
@@ -70,6 +81,23 @@ impl EngineHost for LocalHost {
         Box::pin(async { timeout(PATH_TIMEOUT, look_up).await.ok()? })
     }
 
+    fn is_full<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, bool> {
+        let measure = async move {
+            let path = self.root().await?.join(directory.trim_start_matches('/'));
+            let disk = spawn_blocking(move || rustix::fs::statvfs(path))
+                .await
+                .ok()?
+                .ok()?;
+            let (free, size) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
+            // Btrfs reports no inodes at all.
+            Some(
+                free < MIN_FREE_BYTES.min(size / 100)
+                    || disk.f_favail < MIN_FREE_INODES.min(disk.f_files / 100),
+            )
+        };
+        Box::pin(async { timeout(PATH_TIMEOUT, measure).await == Ok(Some(true)) })
+    }
+
     /// This process can have other mounts than the engine, such as a private /tmp.
     fn root(&self) -> BoxFuture<'_, Option<PathBuf>> {
         Box::pin(async {
@@ -81,9 +109,17 @@ impl EngineHost for LocalHost {
 
     fn tcp_sockets(&self, process: u32) -> BoxFuture<'_, Option<String>> {
         let read = move |file| tokio::fs::read_to_string(format!("/proc/{process}/net/{file}"));
-        Box::pin(
-            async move { Some(read("tcp").await.ok()? + &read("tcp6").await.unwrap_or_default()) },
-        )
+        Box::pin(async move {
+            // Each table costs a walk through the connections of all namespaces.
+            let mut table = read("tcp").await.ok()?;
+            if read("sockstat6")
+                .await
+                .is_ok_and(|counts| !counts.contains("TCP6: inuse 0"))
+            {
+                table += &read("tcp6").await.unwrap_or_default();
+            }
+            Some(table)
+        })
     }
 
     fn is_port_free(&self, port: PublishedPort) -> bool {

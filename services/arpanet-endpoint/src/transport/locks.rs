@@ -15,7 +15,7 @@ use arpanet_core::NodeAddr;
 use arpanet_core::ingress::PublicPort;
 use arpanet_core::task::spawn_boxed;
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::response::{self, read_body};
@@ -24,6 +24,8 @@ use crate::error::{Error, Result};
 use crate::model::{ServiceId, stable_hash};
 
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A holder can copy a large image, or wait for many slow replicas.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 peer_requests! {
     /// Replies when the lock is acquired. Version 0.1.2 names no `holder`.
@@ -163,11 +165,18 @@ impl Site {
     /// Waits for cluster locks, in their order.
     ///
     /// # Errors
-    /// [`Fault::Unavailable`](crate::error::Fault::Unavailable) if no node responds.
+    /// [`Fault::Unavailable`](crate::error::Fault::Unavailable) if no node responds, and a conflict after [`WAIT_TIMEOUT`].
     pub(crate) async fn lock_all(&self, locks: BTreeSet<ClusterLock>) -> Result<Lease> {
         let mut holds = Vec::new();
         for lock in &locks {
-            holds.push(self.acquire(&lock.to_string()).await?);
+            let hold = timeout(WAIT_TIMEOUT, self.acquire(&lock.to_string())).await;
+            holds.push(hold.map_err(|_| {
+                let limit = humantime::format_duration(WAIT_TIMEOUT);
+                Error::conflict(format!(
+                    "another command has held the lock \"{lock}\" for {limit}"
+                ))
+                .with_hint("arpanet2 status shows the deploys and moves that are under way")
+            })??);
         }
         Ok(Lease { locks, holds })
     }

@@ -28,7 +28,7 @@ pub use self::host::EngineHost;
 pub(crate) use self::host::LocalHost;
 pub(crate) use self::locks::{ClusterLock, Hold, Lease, LocalLock, Lock, Tenure};
 pub(crate) use self::nodes::{Node, Nodes};
-pub(crate) use self::operations::{Parameters, RemovalOptions, Selection, Verb};
+pub(crate) use self::operations::{CALL_TIMEOUT, Parameters, RemovalOptions, Selection, Verb};
 pub(crate) use self::peer::{Call, Change, Reply, Streamed, peer_requests};
 pub(crate) use self::pool::{Route, TUNNEL_PATH};
 pub(crate) use self::query::{Filters, Query};

@@ -14,10 +14,13 @@ use tokio::time::timeout;
 use super::{Call, Engine, Parameters, Request, Selection};
 use crate::docker::{Container, add_report};
 use crate::error::{Error, Result};
-use crate::model::{ContainerSummary, EngineInfo, Inventory, VolumeSummary};
+use crate::model::{Capability, ContainerSummary, EngineInfo, Inventory, VolumeSummary};
 
 /// An engine that takes longer for a query counts as unreachable. Sizes and changes have no limit.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The inventory of a node that has just come up can still be that from before.
+const SYNC_TIME: Duration = Duration::from_secs(10);
 
 /// A member of the cluster.
 #[derive(Debug, Clone)]
@@ -59,6 +62,20 @@ impl Node {
     /// Whether a user means this node by a name or an address.
     pub(crate) fn is_named(&self, text: &str) -> bool {
         self.name.eq_ignore_ascii_case(text) || self.address.to_string() == text
+    }
+
+    /// Returns its endpoint, unless the node is hidden, or has gone down, also since this value was made. Its engine need not respond.
+    pub(crate) fn reachable_agent(&self) -> Option<&Engine> {
+        let is_reachable =
+            |engine: &&Engine| !engine.down.is_cancelled() && self.is(|info| !info.is_hidden);
+        self.engine.as_ref().filter(is_reachable)
+    }
+
+    /// Whether its inventory has all changes that a command has announced.
+    fn has_current_inventory(&self) -> bool {
+        let has_synced = |engine: &Engine| engine.since.elapsed() >= SYNC_TIME;
+        self.is(|info| info.capability() >= Capability::KEEPERS && !info.is_stopped)
+            && self.engine.as_ref().is_some_and(has_synced)
     }
 
     /// Whether the node can have containers and volumes of the endpoint.
@@ -162,6 +179,18 @@ impl Nodes {
         (self.iter()).find_map(|node| Some((node, node.inventory.as_ref()?.containers.get(id)?)))
     }
 
+    /// Returns the nodes for which a function is true.
+    pub(crate) fn select(&self, is_selected: impl Fn(&Node) -> bool) -> Self {
+        let selected = self.iter().filter(|node| is_selected(node));
+        let by_address = selected.map(|node| (node.address, node.clone())).collect();
+        Self { by_address }
+    }
+
+    /// Returns the nodes that must be asked for some announced containers: those that have one, or whose inventory can be outdated.
+    pub(crate) fn holders(&self, is_wanted: impl Fn(&ContainerSummary) -> bool) -> Self {
+        self.select(|node| !node.has_current_inventory() || node.containers().any(&is_wanted))
+    }
+
     pub(crate) fn engines(&self) -> impl Iterator<Item = &Engine> {
         self.iter().filter_map(|node| node.engine.as_ref())
     }
@@ -181,6 +210,11 @@ impl Nodes {
     /// # Errors
     /// The first other error of an engine, such as an invalid filter.
     pub(crate) async fn ask_all(&self, request: &Request) -> Result<Answers> {
+        self.ask(request, false).await
+    }
+
+    /// With `is_impatient`, an engine that [seems to be frozen](Engine::unless_frozen) counts as unreachable.
+    async fn ask(&self, request: &Request, is_impatient: bool) -> Result<Answers> {
         let is_slow = request.method != Method::GET
             || request.path == "/system/df"
             || request.query.is_true("size");
@@ -191,7 +225,13 @@ impl Nodes {
         };
         let asked = self.iter().map(|node| async move {
             let engine = node.engine.as_ref()?;
-            let result = timeout(limit, engine.json(request.head())).await;
+            let response = async {
+                match is_impatient {
+                    true => engine.unless_frozen(engine.json(request.head())).await,
+                    false => engine.json(request.head()).await,
+                }
+            };
+            let result = timeout(limit, response).await;
             let result = result.inspect_err(|_| engine.mark_stalled()).ok()?;
             Some((engine.clone(), result))
         });
@@ -207,6 +247,11 @@ impl Nodes {
         Ok(Answers { found, unreachable })
     }
 
+    /// Returns the nodes whose engine does not respond.
+    pub(crate) async fn ping_all(&self) -> Result<Vec<Node>> {
+        Ok(self.ask_all(&Request::get("/version")).await?.unreachable)
+    }
+
     /// Same as [`ask_all`](Self::ask_all), for a request to the endpoints. Those that lack the request are left out.
     pub(crate) async fn ask_each<R: DeserializeOwned>(&self, call: Call<R>) -> Result<Answers<R>> {
         let answers = self.ask_all(&call.request).await?;
@@ -214,12 +259,16 @@ impl Nodes {
     }
 
     pub(crate) async fn list(&self, selection: Selection<'_>) -> Result<Answers<Vec<Container>>> {
-        self.list_by(&selection.request()).await
+        self.list_by(&selection.request(), false).await
     }
 
-    /// Same as [`list`](Self::list), with the parameters of a client's request.
-    pub(crate) async fn list_by(&self, request: &Request) -> Result<Answers<Vec<Container>>> {
-        let answers = self.ask_all(request).await?;
+    /// Same as [`list`](Self::list), with the parameters of a client's request. See [`ask`](Self::ask) for `is_impatient`.
+    pub(crate) async fn list_by(
+        &self,
+        request: &Request,
+        is_impatient: bool,
+    ) -> Result<Answers<Vec<Container>>> {
+        let answers = self.ask(request, is_impatient).await?;
         Ok(answers.read(|list| Some(Container::all(list))))
     }
 

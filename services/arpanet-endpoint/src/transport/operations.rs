@@ -2,16 +2,22 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::peer::Reply;
 use super::retry::{RACE_INTERVAL, RACE_TIME};
 use super::{Change, Engine, Query, Request};
 use crate::docker::{ApiVersion, Container, Json, Settings, Status, Volume, labels};
 use crate::error::{Fault, Optional, Result};
+
+/// The limit for a call that does not wait for a container's program. A hung mount must not keep the lock of a service for ever.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// The same for a call that can copy or delete the files of a volume.
+const FILES_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// The version and the parameters of a client's request, which its engine gets unchanged.
 #[derive(Debug, Clone, Default)]
@@ -101,12 +107,27 @@ fn action(container: &str, action: impl fmt::Display) -> Request {
 impl Engine {
     /// Sends a request whose response has no result.
     async fn apply(&self, request: Request) -> Result<()> {
-        self.json(request).await.map(drop)
+        self.within(CALL_TIMEOUT, self.json(request))
+            .await
+            .map(drop)
+    }
+
+    /// Fails as [`Fault::Unavailable`] after a time, because the engine can still apply the call.
+    pub(crate) async fn within<T>(
+        &self,
+        limit: Duration,
+        call: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        timeout(limit, call).await.unwrap_or_else(|_| {
+            let limit = humantime::format_duration(limit);
+            Err(self.unreachable(&format!("a request has not ended within {limit}")))
+        })
     }
 
     /// Returns a description that needs no parameters, such as `/info`.
     pub(crate) async fn get(&self, path: &str) -> Result<Value> {
-        self.json(Request::get(path)).await
+        self.within(CALL_TIMEOUT, self.json(Request::get(path)))
+            .await
     }
 
     pub(crate) async fn ping(&self) -> Result<()> {
@@ -114,7 +135,8 @@ impl Engine {
     }
 
     pub(crate) async fn containers(&self, selection: Selection<'_>) -> Result<Vec<Container>> {
-        self.json(selection.request()).await.map(Container::all)
+        let list = self.within(CALL_TIMEOUT, self.json(selection.request()));
+        list.await.map(Container::all)
     }
 
     pub(crate) async fn inspect(&self, container: &str) -> Result<Container> {
@@ -148,7 +170,8 @@ impl Engine {
         settings: &Settings,
     ) -> Result<Container> {
         let request = parameters.apply_to(Request::post("/containers/create"));
-        match self.json(request.param("name", name).json(settings)).await {
+        let creation = self.json(request.param("name", name).json(settings));
+        match self.within(FILES_TIMEOUT, creation).await {
             Err(error) if error.is_conflict() => Err(error.with_fault(Fault::NameInUse)),
             created => created.map(Container::new),
         }
@@ -168,8 +191,9 @@ impl Engine {
         self.apply(action(container, Verb::Start)).await
     }
 
+    /// Takes as long as the container's `stop_grace_period` permits.
     pub(crate) async fn stop(&self, container: &str) -> Result<()> {
-        self.apply(action(container, Verb::Stop)).await
+        self.json(action(container, Verb::Stop)).await.map(drop)
     }
 
     pub(crate) async fn rename(&self, container: &str, name: &str) -> Result<()> {
@@ -207,7 +231,8 @@ impl Engine {
     ) -> Result<()> {
         let request = Request::delete(format!("/containers/{container}"));
         let request = request.param("force", options.force);
-        self.apply(request.param("v", options.with_volumes)).await
+        let removal = self.json(request.param("v", options.with_volumes));
+        self.within(FILES_TIMEOUT, removal).await.map(drop)
     }
 
     /// Waits until a container has ended, and returns its exit code.
@@ -254,6 +279,7 @@ impl Engine {
     /// With `force`, the engine ignores the errors of the volume's driver.
     pub(crate) async fn delete_volume(&self, name: &str, force: bool) -> Result<()> {
         let request = Request::delete(format!("/volumes/{name}"));
-        self.apply(request.param("force", force)).await
+        let removal = self.json(request.param("force", force));
+        self.within(FILES_TIMEOUT, removal).await.map(drop)
     }
 }

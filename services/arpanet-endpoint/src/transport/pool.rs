@@ -24,7 +24,7 @@ use super::{Body, EngineHost, Response};
 /// The route by which an endpoint connects another one to its engine.
 pub(crate) const TUNNEL_PATH: &str = "/arpanet2/engine";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_IDLE_CONNECTIONS: usize = 8;
+const MAX_IDLE_CONNECTIONS: usize = 16;
 const PIPE_BYTES: usize = 64 << 10;
 
 /// The way to a server.

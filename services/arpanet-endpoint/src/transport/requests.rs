@@ -9,7 +9,7 @@ peer_requests! {
     /// Makes a node publish its volumes and these containers at once. The reply comes when all nodes have received them.
     ///
     /// `stopped` states that a client has stopped a container that was not running. Engines send no event for that.
-    POST "refresh" since ENDPOINT: Refresh(container: Vec<String>, stopped: bool) -> ();
+    POST "refresh" since ENDPOINT: Refresh(container: Vec<String>, stopped: bool, skip_volumes: bool) -> ();
     /// Protects a container from prunes until it runs under its own name.
     POST "pruning/keep" since KEEPERS: Keep(container: String) -> ();
     /// Returns the container with a key, after restoring it if a prune has removed it.
@@ -24,7 +24,12 @@ impl Engine {
     /// Returns when all nodes know the volumes of this engine, and the containers with these ids. A failure of its host cannot hide them then.
     pub(crate) async fn announce(&self, ids: &[&str]) -> Result<()> {
         let ids = Vec::from_iter(ids.iter().map(ToString::to_string));
-        self.ask(Refresh::with(ids, false)).await
+        self.ask(Refresh::with(ids, false, false)).await
+    }
+
+    /// Same as [`announce`](Self::announce), after the creation, renaming or removal of a container, if that has created no named volume.
+    pub(crate) async fn announce_container(&self, id: &str) -> Result<()> {
+        self.ask(Refresh::with([id.to_owned()], false, true)).await
     }
 
     /// Sends [`Keep`].

@@ -5,7 +5,7 @@ use std::time::Duration;
 use arpanet_core::NodeAddr;
 use tokio::time::{Instant, sleep};
 
-use super::Site;
+use super::{Engine, Site};
 use crate::error::{Error, Fault, Optional, Result};
 
 /// Time for which a step waits for an unreachable node, whose agent can be restarting.
@@ -21,6 +21,7 @@ impl Site {
     pub(crate) fn can_return(&self, node: NodeAddr, since: Instant) -> bool {
         let downtime = self.cluster.downtime(node).unwrap_or_default();
         since.elapsed().max(downtime) < RESTART_TIME
+            && !self.nodes().engine(node).is_some_and(Engine::hangs)
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use arpanet_core::Cluster;
 use arpanet_core::network::Network;
 use futures_util::FutureExt;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -23,7 +24,7 @@ pub struct EndpointConfig {
     pub engine_socket: PathBuf,
     /// The socket at which the caller serves the endpoint. Containers get it in place of the engine's.
     pub socket: PathBuf,
-    /// An existing directory for the files `endpoint*.json`, the copies of mounted files, and images while they are copied.
+    /// An existing directory for the files `endpoint*`, the copies of mounted files, and images while they are copied.
     ///
     /// The engine must see it at the same path.
     pub state_dir: PathBuf,
@@ -59,6 +60,8 @@ pub(crate) struct Site {
     pub(crate) locks: SharedByName<tokio::sync::Mutex<()>>,
     pub(crate) stopped: CancellationToken,
     pub(crate) tasks: TaskTracker,
+    /// The runtime that has started the endpoint. It gets all tasks, also those of callers on other runtimes.
+    pub(crate) runtime: Handle,
 }
 
 impl Site {
@@ -110,7 +113,8 @@ impl Site {
     /// Runs a task until it ends, or the endpoint stops.
     pub(crate) fn spawn(&self, task: impl Future<Output: Send> + Send + 'static) {
         let task = self.stopped.clone().run_until_cancelled_owned(task);
-        self.tasks.spawn(async move { drop(task.await) }.boxed());
+        let task = async move { drop(task.await) };
+        self.tasks.spawn_on(task.boxed(), &self.runtime);
     }
 
     /// Runs a change with several steps to its end, also if the client disconnects.
@@ -119,7 +123,8 @@ impl Site {
         change: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
         let change = self.stopped.clone().run_until_cancelled_owned(change);
-        let result = self.tasks.spawn(change.boxed()).await.ok().flatten();
+        let result = self.tasks.spawn_on(change.boxed(), &self.runtime);
+        let result = result.await.ok().flatten();
         result.unwrap_or_else(|| Err(Error::unavailable("the agent is stopping")))
     }
 }

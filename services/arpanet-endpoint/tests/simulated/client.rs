@@ -30,6 +30,8 @@ pub(crate) struct Service {
     scale: usize,
     /// The request for its named volume.
     volume: Option<Value>,
+    /// Whether its replicas are recreated concurrently, as by Compose. One at a time gives tests a fixed placement.
+    pub(crate) is_recreated_at_once: bool,
 }
 
 impl Service {
@@ -40,6 +42,7 @@ impl Service {
             body,
             scale,
             volume: None,
+            is_recreated_at_once: false,
         }
     }
 
@@ -321,11 +324,16 @@ impl Docker {
                     .parse::<usize>()
                     .unwrap()
             };
-            for old in containers
-                .iter()
-                .filter(|it| is_forced || label(it, "config-hash") != service.hash())
-            {
-                self.recreate(service, id(old), number(old)).await?;
+            let outdated = (containers.iter())
+                .filter(|it| is_forced || label(it, "config-hash") != service.hash());
+            let recreations = outdated.map(|old| self.recreate(service, id(old), number(old)));
+            let recreations = Vec::from_iter(recreations);
+            if service.is_recreated_at_once {
+                futures_util::future::try_join_all(recreations).await?;
+            } else {
+                for recreation in recreations {
+                    recreation.await?;
+                }
             }
             let last = containers
                 .iter()

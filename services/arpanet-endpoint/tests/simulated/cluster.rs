@@ -73,19 +73,24 @@ impl SimulatedCluster {
 
     /// The engines get the API versions with these minor numbers.
     pub(crate) async fn with_versions(versions: [u16; 3]) -> Self {
-        Self::with_engines(versions, &[]).await
+        Self::with_engines(&versions, &[]).await
     }
 
     pub(crate) async fn with_images() -> Self {
-        Self::with_engines([51; 3], &IMAGES).await
+        Self::with_hosts(3).await
     }
 
-    async fn with_engines(versions: [u16; 3], images: &[(&str, TestImage)]) -> Self {
-        let (world, nodes) = World::with_clusters(3).await;
+    /// Same as [`with_images`](Self::with_images), with any number of hosts.
+    pub(crate) async fn with_hosts(count: usize) -> Self {
+        Self::with_engines(&vec![51; count], &IMAGES).await
+    }
+
+    async fn with_engines(versions: &[u16], images: &[(&str, TestImage)]) -> Self {
+        let (world, nodes) = World::with_clusters(versions.len().try_into().unwrap()).await;
         let network = nodes[0].add_network(NETWORK, SUBNET.parse().unwrap(), Default::default());
         network.await.unwrap();
         let hosts = nodes.into_iter().zip(versions).map(|(node, version)| {
-            let engine = FakeEngine::new(version, node.local_node().index().into());
+            let engine = FakeEngine::new(*version, node.local_node().index().into());
             engine.state().declare_images(images);
             (node, engine)
         });

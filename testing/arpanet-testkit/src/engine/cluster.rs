@@ -1,6 +1,6 @@
 //! Hosts with a node, an endpoint and a fake engine. Their numbers start at 0.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -186,6 +186,9 @@ impl EngineCluster {
                 && instance.names().any(|own| own == name)
                 && !hidden.iter().any(is_hidden)
         });
+        // A container has two instances at one address while it is renamed.
+        let mut addresses = BTreeSet::new();
+        instances.retain(|instance| addresses.insert((instance.node, instance.ip)));
         Vec::from_iter(
             instances
                 .iter()

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::programs::LogLine;
 use super::routes::{Request, text, texts};
 use super::volumes::is_anonymous;
-use super::{EngineState, File, Outcome};
+use super::{Ailment, EngineState, File, Outcome};
 use crate::simulation::TestImage;
 
 /// A container of a [`FakeEngine`](super::FakeEngine).
@@ -159,10 +159,16 @@ impl EngineState {
                 return Ok((304, Value::Null));
             }
             "start" => self.start(id),
+            "exec" => {
+                let exec = self.new_id();
+                self.execs.insert(exec.clone());
+                return Ok((201, json!({"Id": exec})));
+            }
             "archive" => self.unpack(id, &request.query["path"], &request.bytes),
             "update" => {
                 let settings = &mut self.containers.get_mut(id).unwrap().body["HostConfig"];
                 settings["RestartPolicy"] = request.body["RestartPolicy"].clone();
+                self.emit_container("update", id, None);
             }
             "stop" => {
                 self.kill(id, 15);
@@ -230,6 +236,11 @@ impl EngineState {
     }
 
     fn create(&mut self, request: &Request) -> Outcome {
+        match self.ailment() {
+            Some(Ailment::DiskFull) => return Err((500, "no space left on device".to_owned())),
+            Some(Ailment::BrokenStorage) => return Err((500, "input/output error".to_owned())),
+            _ => {}
+        }
         let (mut body, id) = (request.body.clone(), self.new_id());
         let image = self
             .image(text(&body["Image"]))
@@ -384,6 +395,9 @@ impl EngineState {
 
     fn emit_container(&mut self, action: &str, id: &str, signal: Option<i64>) {
         let mut attributes = json!({"name": self.containers[id].name});
+        if action == "die" {
+            attributes["exitCode"] = self.containers[id].exit_code.to_string().into();
+        }
         if let Some(signal) = signal {
             attributes["signal"] = signal.to_string().into();
         }

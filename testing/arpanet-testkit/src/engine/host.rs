@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::routes::texts;
-use super::{Container, FakeEngine};
+use super::{Ailment, Container, FakeEngine};
 use crate::simulation::{ContainerFault, TestImage, World};
 
 /// A program of each host listens on this port.
@@ -234,6 +234,10 @@ impl EngineHost for FakeHost {
 
     fn root(&self) -> BoxFuture<'_, Option<PathBuf>> {
         Box::pin(async { Some(self.root.clone()) })
+    }
+
+    fn is_full<'a>(&'a self, _: &'a str) -> BoxFuture<'a, bool> {
+        Box::pin(async { self.engine.state().ailment() == Some(Ailment::DiskFull) })
     }
 
     fn is_port_free(&self, port: PublishedPort) -> bool {

@@ -6,6 +6,7 @@
 
 #![allow(clippy::unwrap_used, reason = "an error fails the test")]
 
+mod ailments;
 mod client;
 mod cluster;
 mod containers;
@@ -30,9 +31,10 @@ use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::io::DuplexStream;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
+pub use self::ailments::Ailment;
 pub use self::client::{Reply, call, call_with_bytes, filters};
 pub use self::cluster::EngineCluster;
 pub use self::containers::Container;
@@ -87,6 +89,13 @@ pub struct EngineState {
     pub refuses_removals: bool,
     /// A volume whose removal fails, as if a disk were mounted at its directory.
     pub busy_volume: Option<String>,
+    /// The method and the path of each request so far, without the version.
+    pub requests: Vec<String>,
+    /// The size of all responses in JSON so far.
+    pub response_bytes: usize,
+    /// The ids of the commands in containers.
+    execs: BTreeSet<String>,
+    ailment: watch::Sender<Option<Ailment>>,
     /// The number of changes until a response is delayed, and the receiver of the value that delays it.
     pause: Option<(usize, oneshot::Sender<oneshot::Sender<()>>)>,
     /// The minor number of the latest API version.
@@ -118,6 +127,10 @@ impl FakeEngine {
             root: None,
             refuses_removals: false,
             busy_volume: None,
+            requests: Vec::new(),
+            response_bytes: 0,
+            execs: BTreeSet::new(),
+            ailment: watch::Sender::default(),
             pause: None,
             version,
             seed,
@@ -174,6 +187,7 @@ impl EngineState {
     /// Ends all connections and containers, without events. Also ends the observation.
     pub fn power_off(&mut self) {
         self.power.cancel();
+        self.set_ailment(None);
         (self.events, self.subscribers, self.observer) = (Vec::new(), Vec::new(), None);
         for container in self.containers.values_mut().filter(|it| it.is_running()) {
             container.end(255);
@@ -186,7 +200,7 @@ impl EngineState {
         let due = self
             .containers
             .values()
-            .filter(|it| it.restarts() && it.state != "created" && it.is_expected);
+            .filter(|it| it.restarts() && it.state == "exited" && it.is_expected);
         for id in Vec::from_iter(due.map(|it| it.id.clone())) {
             self.start(&id);
         }

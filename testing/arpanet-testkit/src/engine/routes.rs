@@ -82,6 +82,7 @@ pub(super) async fn respond(
         .await
         .map(|it| it.to_bytes())
         .unwrap_or_default();
+    engine.delay(&head.method, head.uri.path()).await;
     let response = answer(&mut engine.state(), &head, &body);
     let (release, released) = oneshot::channel();
     let pause = engine.state().pause.take_if(|(remaining, _)| {
@@ -102,6 +103,7 @@ fn answer(
         Some(rest) => (rest[..2].parse().unwrap(), &rest[2..]),
         None => (state.version, head.uri.path()),
     };
+    state.requests.push(format!("{} {path}", head.method));
     let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
     let query = BTreeMap::from_iter(query.into_owned());
     let filters = query
@@ -139,6 +141,8 @@ fn answer(
             let body = StreamBody::new(parts.map(|part| Ok(Frame::data(part))));
             return hyper::Response::new(body.boxed_unsync());
         }
+        (_, ["exec", id, _]) if state.execs.contains(*id) => Ok((200, json!({"ExitCode": 0}))),
+        (_, ["exec", id, _]) => Err((404, format!("No such exec instance: {id}"))),
         ("POST", ["networks", name, "connect"]) => state.connect(name, &request.body),
         (method, ["images", rest @ ..]) => state.route_images(method, rest, &request),
         (method, ["containers", rest @ ..]) => state.route_containers(method, rest, &request),
@@ -153,6 +157,7 @@ fn answer(
     } else {
         body.to_string()
     };
+    state.response_bytes += body.len();
     let response = hyper::Response::builder().status(status);
     response
         .body(Full::new(body.into()).boxed_unsync())

@@ -13,8 +13,8 @@ use super::underlay_state::HostIndex;
 use arpanet_core::admission::Membership;
 use arpanet_core::ingress::IngressPlan;
 use arpanet_core::overlay::{
-    Announcement, AttachAddr, Attachment, NetNamespace, Overlay, OverlayCapabilities, PeerSpec,
-    PeerState, PeerStatus,
+    AddressLoss, Announcement, AttachAddr, Attachment, NetNamespace, Overlay, OverlayCapabilities,
+    PeerSpec, PeerState, PeerStatus,
 };
 use arpanet_core::{AppAddr, ContainerName, Error, ErrorKind, NodeAddr, Result, SystemSubnet};
 
@@ -45,6 +45,7 @@ pub(super) struct OverlayProcess {
     launched_at: Instant,
     ingress: IngressPlan,
     redirects: BTreeMap<Ipv4Addr, AppAddr>,
+    lost_addresses: BTreeMap<AppAddr, AddressLoss>,
     refusing: HashSet<NetNamespace>,
     pub(super) peers: BTreeMap<NodeAddr, ConfiguredPeer>,
     pub(super) enabled_subnets: BTreeSet<SystemSubnet>,
@@ -135,6 +136,15 @@ impl MemoryOverlay {
         redirects.unwrap_or_default()
     }
 
+    /// Returns the addresses of the last call of [`Overlay::set_lost_addresses`].
+    #[must_use]
+    pub fn lost_addresses(&self) -> BTreeMap<AppAddr, AddressLoss> {
+        let losses = self
+            .handle
+            .with_state(|state, host| Ok(process(state, host)?.lost_addresses.clone()));
+        losses.unwrap_or_default()
+    }
+
     /// Whether the container with this namespace [refuses connections](Overlay::refuse_connections). False unless the overlay is launched.
     #[must_use]
     pub fn refuses_connections(&self, namespace: &NetNamespace) -> bool {
@@ -216,6 +226,7 @@ impl Overlay for MemoryOverlay {
                 launched_at: Instant::now(),
                 ingress: IngressPlan::default(),
                 redirects: BTreeMap::new(),
+                lost_addresses: BTreeMap::new(),
                 refusing: HashSet::new(),
                 peers: BTreeMap::new(),
                 enabled_subnets: BTreeSet::new(),
@@ -332,6 +343,12 @@ impl Overlay for MemoryOverlay {
     async fn set_redirects(&self, redirects: &BTreeMap<Ipv4Addr, AppAddr>) -> Result<()> {
         self.update("redirect addresses", |process| {
             std::mem::replace(&mut process.redirects, redirects.clone()) != *redirects
+        })
+    }
+
+    async fn set_lost_addresses(&self, losses: &BTreeMap<AppAddr, AddressLoss>) -> Result<()> {
+        self.update("reset lost connections", |process| {
+            std::mem::replace(&mut process.lost_addresses, losses.clone()) != *losses
         })
     }
 

@@ -17,12 +17,15 @@ use crate::decisions::request::ContainerRequest;
 use crate::docker::{Container, Json, labels};
 use crate::error::Result;
 use crate::files::uploads;
-use crate::model::{AnyContainer, Member, Place, split_temporary, temporary_name};
+use crate::model::{
+    AnyContainer, ContainerSummary, EngineInfo, Member, Place, Transfer, split_temporary,
+    temporary_name,
+};
 use crate::services::builder::NoteHook;
 use crate::services::replacement::ending::{self, End};
 use crate::services::replacement::members;
 use crate::services::start::Inspected;
-use crate::transport::{Engine, Nodes, Request};
+use crate::transport::{Engine, Node, Nodes, Request};
 
 /// The value of [`labels::CONFIG_HASH`] for a container that `compose up` must replace.
 pub(super) const OUTDATED_HASH: &str = "lost";
@@ -54,6 +57,26 @@ pub(super) async fn prepare_end(api: &DockerApi, live: Inspected<'_>, end: &End)
         api.recreations.remove(container.id()).await;
     }
     Ok(container.place() != Place::Current || !container.is_running())
+}
+
+/// Skips the stop or the removal of a running predecessor as [`prepare_end`] does, without asking its engine. Returns whether it has.
+pub(super) async fn skip_end(api: &DockerApi, id: &str, action: &str) -> bool {
+    let (nodes, inventories) = (api.services.site.nodes(), &api.services.inventories);
+    let is_serving = |(node, known): (&Node, &ContainerSummary)| {
+        let is_moving = |moving: &Transfer| moving.has_container(known.key());
+        node.engine.is_some()
+            && node.is(EngineInfo::responds)
+            && known.is_running
+            && known.place() == Place::Current
+            && !inventories.transfers().open.iter().any(is_moving)
+    };
+    let is_skipped = ["stop", ""].contains(&action)
+        && api.recreations.contains(id)
+        && nodes.container(id).is_some_and(is_serving);
+    if is_skipped && action.is_empty() {
+        api.recreations.remove(id).await;
+    }
+    is_skipped
 }
 
 /// Whether a request is a step of a deploy, which must outlast a restart of the agent on its container's node.

@@ -1,9 +1,13 @@
 //! Merges the containers of all engines, in the order and with the filters of one engine.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use arpanet_core::application::ServingState;
+use futures_util::future::join_all;
 
+use super::lost::LostView;
 use super::ports::{PortDisplay, PortFilter};
 use super::{original, vanished};
 use crate::api::DockerApi;
@@ -12,10 +16,12 @@ use crate::api::images::containers::{translate_ancestors, translate_lists};
 use crate::api::networks::ids;
 use crate::docker::{Container, Json, labels};
 use crate::error::Result;
-use crate::inventory::{Found, Inventories};
+use crate::inventory::{Found, Inventories, last_seen};
 use crate::model::{AnyContainer, ContainerSummary};
-use crate::transport::{Engine, Filters, Nodes, Request, Response, response};
+use crate::transport::{Engine, Filters, Node, Nodes, Request, Response, response};
 
+/// The filters that the endpoint can apply to the containers of an engine that does not respond.
+const LOCAL_FILTERS: [&str; 4] = ["id", "label", "name", "status"];
 const NANOSECONDS: i128 = 1_000_000_000;
 
 /// The filters that the endpoint applies itself. An engine cannot apply them, because they refer to
@@ -104,6 +110,47 @@ fn status_of(nodes: &Nodes, listed: &Container) -> String {
     }
 }
 
+/// Whether a listed container passes filters, without its engine. It passes none that needs that.
+pub(super) fn is_selected(filters: &Filters, listed: &Container) -> bool {
+    filters.has_only(&LOCAL_FILTERS)
+        && filters.allows("id", |id| listed.id().starts_with(id))
+        && filters.allows("status", |status| listed.json["State"] == status)
+        && filters.allows_labels(listed.labels().0)
+        && filters.allows_name(listed.name())
+}
+
+/// Whether a container has the project and the service that the filters name. A summary lacks most other labels.
+fn could_match(filters: &Filters, known: &ContainerSummary) -> bool {
+    let pairs = filters
+        .get("label")
+        .iter()
+        .filter_map(|filter| filter.split_once('='));
+    let mut relevant = pairs.filter(|(name, _)| [labels::PROJECT, labels::SERVICE].contains(name));
+    relevant.all(|(name, value)| known.labels().get(name) == value)
+}
+
+/// Returns the containers of a node whose engine has not responded: those that serve as it has last listed them, and the others.
+async fn list_unreachable(api: &DockerApi, node: &Node) -> (Vec<Container>, Vec<LostView>) {
+    let inventories = &api.services.inventories;
+    let mut seen = match node.reachable_agent() {
+        Some(engine) => last_seen::request(engine).await,
+        None => Vec::new(),
+    };
+    let lost = inventories.lost_on(node).into_iter();
+    let mut lost = Vec::from_iter(lost.map(|lost| api.stopped.view(lost)));
+    seen.retain(
+        |listed| match lost.iter().find(|view| view.lost.summary.id == listed.id()) {
+            Some(view) => view.serves(),
+            None => node.is(|info| !info.is_stopped),
+        },
+    );
+    lost.retain(|view| {
+        seen.iter()
+            .all(|listed| listed.id() != view.lost.summary.id)
+    });
+    (seen, lost)
+}
+
 pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Response> {
     let site = &api.services.site;
     let inventories = &api.services.inventories;
@@ -120,15 +167,51 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
         request.query.set("all", has_all || limit.is_some());
         request.query.set("limit", 0);
     }
-    let nodes = site.nodes();
-    let mut answers = nodes.list_by(&request).await?;
+    let nodes = match viewer {
+        // The endpoint announces each container of a project.
+        Viewer::Compose => {
+            let holders = site.nodes().holders(|known| {
+                known.labels().has(labels::PROJECT) && could_match(&filters, known)
+            });
+            Arc::new(
+                site.nodes()
+                    .select(|node| holders.has(node.address) || node.address == site.local.node),
+            )
+        }
+        _ => site.nodes(),
+    };
+    // Compose acts on the list, so it waits for the verdict of a slow engine's own node.
+    let is_impatient = viewer != Viewer::Compose && filters.has_only(&LOCAL_FILTERS);
+    let mut answers = nodes.list_by(&request, is_impatient).await?;
     // Compose would not start a container that is missing from the list, because a prune has just removed it.
     let is_expected = |known: &ContainerSummary| {
         filters.has_only(&["label"]) && filters.allows_labels(&known.labels)
     };
     let lists = &answers.found;
     if viewer == Viewer::Compose && inventories.restore_pruned(lists, is_expected).await {
-        answers = nodes.list_by(&request).await?;
+        answers = nodes.list_by(&request, is_impatient).await?;
+    }
+    let shows_stopped = has_all || limit.is_some() || !filters.get("status").is_empty();
+    let is_shown = |listed: &Container| {
+        (shows_stopped || listed.is_running()) && is_selected(&filters, listed)
+    };
+    let (mut absent, mut unseen) = (Vec::new(), BTreeSet::new());
+    let lists = answers
+        .unreachable
+        .iter()
+        .map(|node| list_unreachable(api, node));
+    for (node, (mut seen, lost)) in answers
+        .unreachable
+        .iter()
+        .zip(join_all(Vec::from_iter(lists)).await)
+    {
+        let lost = lost.iter().filter(|view| shows_stopped || view.serves());
+        absent.extend(lost.map(LostView::listed).filter(is_shown));
+        seen.retain(is_shown);
+        unseen.insert(node.address);
+        answers
+            .found
+            .extend(node.engine.clone().map(|engine| (engine, seen)));
     }
     translate_lists(&mut answers.found).await;
     let (removals, ports, mut containers) =
@@ -145,22 +228,16 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
             ports.add_to_listed(engine.node, &mut container);
             original::restore_listed(&mut container.json);
             *container.json.field_mut("Labels").field_mut(labels::NODE) = (*engine.name).into();
-            container.json["Status"] =
-                format!("{} on {}", status_of(&nodes, &container), engine.name).into();
+            let status = match unseen.contains(&engine.node) {
+                true => format!("Last seen {}", container.json["State"].text()),
+                false => status_of(&nodes, &container),
+            };
+            container.json["Status"] = format!("{status} on {}", engine.name).into();
             if cluster_filters.allow(Some(&engine), &container).await {
                 containers.push((latest, container));
             }
         }
         containers[first..].reverse();
-    }
-    let mut absent = Vec::new();
-    if has_all || limit.is_some() || !filters.get("status").is_empty() {
-        for node in &answers.unreachable {
-            for lost in inventories.lost_on(node) {
-                let view = api.stopped.view(lost);
-                absent.extend(view.is_listed(&filters).then(|| view.listed()));
-            }
-        }
     }
     if viewer == Viewer::Compose {
         absent.extend(vanished::listed(inventories, &filters));

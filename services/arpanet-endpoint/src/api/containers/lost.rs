@@ -3,24 +3,25 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use arpanet_core::application::ServingState;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::original;
 use crate::api::{DockerApi, compose};
-use crate::docker::{Container, labels};
+use crate::docker::{Container, Json, labels};
 use crate::error::{Error, Result};
 use crate::inventory::LostContainer;
 use crate::model::{AnyContainer, ContainerSummary, Defect, Removal, Vanished};
 use crate::services::relocation::failover;
 use crate::transport::response::{self, full_body};
-use crate::transport::{Filters, Node, Request, Response};
+use crate::transport::{Change, Node, Reply, Request, Response};
 
 /// How long a stop permits a removal. The node can have returned meanwhile.
 const STOP_LIFETIME: Duration = Duration::from_secs(300);
 
-/// The lost containers that clients of this endpoint have stopped. This only permits their removal, which Compose requests next.
+/// The lost containers that clients of this endpoint have stopped or replaced. This only permits their removal, which Compose requests next.
 #[derive(Debug, Default)]
 pub(crate) struct StoppedContainers(Mutex<BTreeMap<String, Instant>>);
 
@@ -37,10 +38,8 @@ impl StoppedContainers {
 
     pub(crate) fn view(&self, lost: LostContainer) -> LostView {
         let time = self.0.lock().get(&lost.summary.id).copied();
-        LostView {
-            lost,
-            is_stopped: time.is_some_and(|time| time.elapsed() < STOP_LIFETIME),
-        }
+        let is_stopped = lost.is_stopped || time.is_some_and(|time| time.elapsed() < STOP_LIFETIME);
+        LostView { lost, is_stopped }
     }
 }
 
@@ -67,7 +66,12 @@ impl LostView {
             ..vanished.container.clone()
         };
         Self {
-            lost: LostContainer { node, summary },
+            lost: LostContainer {
+                node,
+                summary,
+                serves: false,
+                is_stopped: true,
+            },
             is_stopped: true,
         }
     }
@@ -85,20 +89,17 @@ impl LostView {
         }
     }
 
-    /// Whether a list with these filters has the container. Other filters need its engine.
-    pub(super) fn is_listed(&self, filters: &Filters) -> bool {
-        filters.has_only(&["id", "label", "name", "status"])
-            && filters.allows("id", |id| self.lost.summary.id.starts_with(id))
-            && filters.allows("status", |status| status == self.state())
-            && filters.allows_labels(&self.lost.summary.labels)
-            && filters.allows_name(&self.lost.summary.name)
+    /// Whether it still gets traffic, so that clients must see it as running.
+    pub(super) const fn serves(&self) -> bool {
+        self.lost.serves && !self.is_stopped
     }
 
-    /// A stateless container gets another configuration hash, so that `compose up` replaces it.
+    /// A stateless container gets another configuration hash unless it serves, so that `compose up` replaces it.
     fn shown_labels(&self) -> Value {
         let mut shown = self.lost.summary.labels.clone();
         original::take_labels(&mut shown);
         if self.lost.summary.data.is_none()
+            && !self.serves()
             && let Some(hash) = shown.get_mut(labels::CONFIG_HASH)
         {
             *hash = compose::OUTDATED_HASH.into();
@@ -123,7 +124,7 @@ impl LostView {
         let seconds = container.created.clamp(0, 1 << 37).unsigned_abs();
         let created = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let created = humantime::format_rfc3339(created).to_string();
-        json!({
+        let mut inspected = json!({
             "Id": container.id, "Name": format!("/{}", container.name), "Created": created, "Image": "",
             "State": {
                 "Status": self.state(), "Running": self.can_run(), "Restarting": self.can_run(), "ExitCode": Defect::LOST_EXIT_CODE,
@@ -133,7 +134,20 @@ impl LostView {
             "Config": {"Image": container.image, "Labels": self.shown_labels()},
             "HostConfig": {}, "Mounts": [], "NetworkSettings": {"Networks": {}, "Ports": {}},
             "Node": {"ID": node.address, "Name": node.name},
-        })
+        });
+        if self.serves() {
+            let health = match container.state() {
+                ServingState::Running => "healthy",
+                ServingState::Starting => "starting",
+                _ => "unhealthy",
+            };
+            let seen = json!({"Status": "running", "Restarting": false, "ExitCode": 0, "Health": {"Status": health}});
+            inspected["State"].object_mut().extend(
+                seen.entries()
+                    .map(|(name, value)| (name.clone(), value.clone())),
+            );
+        }
+        inspected
     }
 
     /// An empty action is the removal.
@@ -153,9 +167,17 @@ impl LostView {
             // An error would end `compose logs` for all containers.
             "logs" => Ok(log_line(&self.lost.unreachable())),
             _ if self.lost.is_on_hidden_node() => Err(self.lost.unreachable()),
-            "wait" if is_stateless || !container.is_running => Ok(exit_status()),
+            "start" if self.serves() => Ok(Change::NotNeeded.into_response()),
+            "wait" if !self.serves() && (is_stateless || !container.is_running) => {
+                Ok(exit_status())
+            }
             // Compose stops a container before it replaces it.
             "stop" if is_stateless => {
+                if !self.is_stopped {
+                    inventories
+                        .stop_later(self.lost.node.address, container.key())
+                        .await?;
+                }
                 failover::cancel(&inventories.site.nodes(), container).await?;
                 api.stopped.insert(&container.id);
                 Ok(response::done())

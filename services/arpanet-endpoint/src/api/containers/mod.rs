@@ -1,6 +1,7 @@
 //! The routes of containers. Lists are merged, and calls that name a container go to its engine.
 
 pub(super) mod create;
+pub(super) mod exec;
 mod list;
 pub(super) mod lost;
 pub(super) mod original;
@@ -19,7 +20,7 @@ use super::images::containers::translate_inspected;
 use super::networks::ids;
 use super::{DockerApi, compose};
 use crate::docker::{Container, Json};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::files::{copies, uploads};
 use crate::inventory::Found;
 use crate::model::{AnyContainer, Place};
@@ -71,6 +72,9 @@ async fn call(
     action: &str,
     mut request: Request,
 ) -> Result<Response> {
+    if !request.query.is_true("link") && compose::skip_end(api, reference, action).await {
+        return Ok(response::done());
+    }
     let (site, inventories) = (&api.services.site, &api.services.inventories);
     let inspection = match action {
         "json" => Parameters::of(&request),
@@ -160,7 +164,10 @@ async fn call_live(
             // Such a command often makes the program read its files again.
             let _ = copies::refresh_on(site, engine, &container).await;
             compose::note_hook(engine, &container, &mut request).await;
-            proxy::forward(site, engine, request).await
+            match action {
+                "exec" => exec::create(api, engine, request).await,
+                _ => proxy::forward(site, engine, request).await,
+            }
         }
         "stop" => {
             let end = End::Stop(parameters.clone());
@@ -221,15 +228,4 @@ async fn present(site: &Site, engine: &Engine, container: Container, request: &R
     translate_inspected(engine, &mut json).await;
     *json.field_mut("Node") = json!({"ID": engine.node, "Name": *engine.name});
     json
-}
-
-/// Handles `/exec/PATH`.
-pub(super) async fn route_exec(site: &Site, request: Request) -> Result<Response> {
-    let path = request.subpath();
-    let id = path.split('/').next().unwrap_or_default();
-    let inspection = Request::get(format!("/exec/{id}/json"));
-    let found = site.nodes().ask_all(&inspection).await?.found;
-    let missing = || Error::not_found(format!("No such exec instance: {id}"));
-    let (engine, _) = found.first().ok_or_else(missing)?;
-    proxy::forward(site, engine, request).await
 }

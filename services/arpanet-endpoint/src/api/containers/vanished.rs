@@ -1,5 +1,6 @@
 //! Lets a client settle a [vanished](crate::inventory::vanished) container. Compose lists it, so that `up` replaces it and `down` removes it.
 
+use super::list::is_selected;
 use super::lost::{self, LostView};
 use crate::docker::Container;
 use crate::error::{Error, Result};
@@ -12,7 +13,7 @@ pub(super) fn listed(inventories: &Inventories, filters: &Filters) -> Vec<Contai
         let view = LostView::standing_for(vanished);
         let mut listed = view.listed();
         listed.json["Status"] = format!("Vanished from {}", vanished.node_name).into();
-        view.is_listed(filters).then_some(listed)
+        is_selected(filters, &listed).then_some(listed)
     };
     inventories.vanished().iter().filter_map(list).collect()
 }

@@ -27,7 +27,7 @@ use crate::transport::{BodySender, Engine, JsonLines, RETRY_INTERVAL, Request, R
 /// If an engine is unreachable for longer than this, its containers are reported as ended.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Responds when all engines have accepted the subscription, so that the client misses no later event.
+/// Responds when all engines have accepted the subscription, so that the client misses no later event. A frozen one repeats them later.
 pub(crate) async fn stream(
     inventories: &Arc<Inventories>,
     mut request: Request,
@@ -35,7 +35,11 @@ pub(crate) async fn stream(
     let site = &inventories.site;
     let view = EventView::new(site, &mut request.query);
     let (mut changes, nodes) = (site.nodes.subscribe(), site.nodes());
-    let opened = join_all(nodes.engines().map(|engine| engine.call(request.head()))).await;
+    let (since, open) = (now(), |engine: &'_ Engine| {
+        let (engine, request) = (engine.clone(), request.head());
+        async move { engine.unless_frozen(engine.call(request)).await }
+    });
+    let opened = join_all(Vec::from_iter(nodes.engines().map(open))).await;
     let (sender, response) = response::json_stream();
     let subscription = Arc::new(Subscription {
         inventories: Arc::clone(inventories),
@@ -43,10 +47,14 @@ pub(crate) async fn stream(
         view,
         sender,
     });
-    let mut streams = Vec::new();
+    let (mut streams, mut frozen) = (Vec::new(), Vec::new());
     for (engine, opened) in nodes.engines().zip(opened) {
-        if let Some(events) = opened.unless(Fault::Unavailable)? {
-            streams.push((engine.clone(), JsonLines::new(events)));
+        match opened.unless(Fault::Unavailable)? {
+            Some(events) => streams.push((engine.clone(), JsonLines::new(events))),
+            None if nodes
+                .info(engine.node)
+                .is_some_and(|info| info.is_stopped || info.is_hidden) => {}
+            None => frozen.push(engine.node),
         }
     }
     site.spawn(async move {
@@ -60,6 +68,17 @@ pub(crate) async fn stream(
             }
             if subscription.has_end() {
                 return drop(followers.join_all().await);
+            }
+            for node in frozen {
+                let subscription = Arc::clone(&subscription);
+                followers.spawn_boxed(async move {
+                    let opened = subscription.reopen(node, &timestamp(since)).await;
+                    if opened.is_none() {
+                        subscription.report_loss(node).await;
+                    }
+                    subscription.follow(node, opened).await;
+                });
+                followed.insert(node);
             }
             loop {
                 let nodes = subscription.inventories.site.nodes();
@@ -153,7 +172,7 @@ impl Subscription {
             return;
         };
         for lost in self.inventories.lost_on(node) {
-            if lost.summary.is_running {
+            if lost.summary.is_running && !lost.serves {
                 let is_stopped = false;
                 let listed = LostView { lost, is_stopped }.listed();
                 self.synthesize("die", address, &node.name, &listed).await;

@@ -127,8 +127,7 @@ async fn prune(site: &Site, request: &Request) -> Result<Response> {
     let (filters, mut deleted) = (PruneFilters::parse(&request.query)?, Vec::new());
     let _ = site.nodes().ask_each(ReleaseKeepers::with()).await;
     // The containers of an unreachable node can use any cluster network.
-    let ping = Request::get("/version");
-    let is_complete = site.nodes().ask_all(&ping).await?.unreachable.is_empty();
+    let is_complete = site.nodes().ping_all().await?.is_empty();
     for network in list(site, Request::get("/networks")).await? {
         let (name, created) = (network["Name"].text(), network["Created"].text());
         let in_cluster = site.cluster.engine_network(name);

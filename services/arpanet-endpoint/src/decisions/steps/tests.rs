@@ -20,6 +20,7 @@ fn member(replica: usize, generation: u64, place: Place) -> Member {
         is_running: place == Place::Current,
         is_broken: false,
         is_lost: false,
+        serves_unseen: false,
     }
 }
 

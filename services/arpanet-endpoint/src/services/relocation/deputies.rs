@@ -1,47 +1,84 @@
 //! Gives the recipes and images of this node's containers to the nodes that would take them over.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::NodeAddr;
+use arpanet_core::cluster::NodeLabels;
 use arpanet_core::relocation::FailoverSettings;
+use arpanet_core::{AppAddr, NodeAddr};
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::standby::{HasRecipe, StoreRecipe};
 use super::{failover, survey};
 use crate::decisions::fit::{self, Demands};
-use crate::docker::Container;
+use crate::docker::{Container, Mount, labels};
 use crate::error::{Error, Result};
-use crate::model::{AnyContainer, ContainerSummary, Protection, policy};
-use crate::services::Services;
-use crate::services::recipe::Package;
+use crate::files::FileBundle;
+use crate::model::{AnyContainer, Capability, ContainerSummary, EngineInfo, Protection, policy};
+use crate::services::recipe::{self, Package};
 use crate::services::reconciler::{Duty, Wake};
+use crate::services::{Services, addresses};
 use crate::transport::{Engine, Node, store};
 
 const DEPUTIES: usize = 2;
 /// With fewer nodes, the loss of one leaves no majority.
 const MIN_NODES: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a recipe is compared with its container, and the deputies are checked for its images.
+/// How often the [`Inputs`] of each recipe are compared, which needs no request.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Time after which the deputies are asked for a recipe and its images, although nothing seems to have changed.
+const MAX_AGE: Duration = Duration::from_secs(60 * 60);
 const MAX_OBSTACLE_CHARACTERS: usize = 200;
 
 /// The facts after whose change all containers are checked at once.
 #[derive(Debug, Default, PartialEq)]
 struct Circumstances {
     settings: FailoverSettings,
-    /// Whether each member is up and not drained.
-    are_usable: BTreeMap<NodeAddr, [bool; 2]>,
+    /// For each member, whether it is up and whether it is drained, and its engine.
+    members: BTreeMap<NodeAddr, (bool, bool, Option<EngineInfo>)>,
 }
 
-/// Maintains the [`Protection`] of this node's containers.
+/// What a recipe and its deputies depend on, beside the events of its container.
+#[derive(Debug, PartialEq)]
+struct Inputs {
+    /// The node of each running container of its service.
+    siblings: Vec<NodeAddr>,
+    addresses: Vec<AppAddr>,
+    surroundings: Arc<Surroundings>,
+    /// The digest of the files that it mounts.
+    files: Option<String>,
+}
+
+/// The inputs that all containers of this node share.
+#[derive(Debug, Default, PartialEq)]
+struct Surroundings {
+    node_labels: Vec<NodeLabels>,
+    /// The containers that others of this node depend on.
+    references: BTreeSet<String>,
+}
+
+/// The last complete check of a container.
+#[derive(Debug)]
+struct Check {
+    at: Instant,
+    compared_at: Instant,
+    /// `None` if the check must be repeated in any case.
+    inputs: Option<Inputs>,
+    /// Its inspection, if it mounts files.
+    inspected: Option<Container>,
+}
+
+/// Maintains the [`Protection`] of this node's containers. While nothing changes, it sends no request.
 #[derive(Debug, Default)]
 pub(crate) struct Deputies {
     circumstances: Circumstances,
-    /// The time of the last check of each protected container, by its id.
-    checked: BTreeMap<String, Instant>,
+    surroundings: Arc<Surroundings>,
+    /// When the surroundings were read, and the ids of this node's containers at that time.
+    surveyed: Option<(Instant, BTreeSet<String>)>,
+    /// By the ids of the containers for which failover is requested.
+    checks: BTreeMap<String, Check>,
 }
 
 impl Duty for Deputies {
@@ -50,32 +87,38 @@ impl Duty for Deputies {
         let (nodes, inventory) = (site.nodes(), site.inventory());
         let state = |node: &Node| {
             let is_drained = site.cluster.is_drained(node.address);
-            (node.address, [node.engine.is_some(), !is_drained])
+            (
+                node.address,
+                (node.engine.is_some(), is_drained, node.info().cloned()),
+            )
         };
         let current = Circumstances {
             settings: site.cluster.failover_settings(),
-            are_usable: nodes.iter().map(state).collect(),
+            members: nodes.iter().map(state).collect(),
         };
         let has_changed = std::mem::replace(&mut self.circumstances, current) != self.circumstances;
-        self.checked.retain(|id, time| {
-            let known = inventory.containers.get(id);
+        let touched = std::mem::take(&mut inventories.touched.lock().containers);
+        self.checks.retain(|id, check| {
+            check
+                .inputs
+                .take_if(|_| touched.contains(id) || check.at.elapsed() >= MAX_AGE);
             !has_changed
-                && time.elapsed() < CHECK_INTERVAL
-                && known.is_some_and(ContainerSummary::is_serving)
+                && inventory
+                    .containers
+                    .get(id)
+                    .is_some_and(ContainerSummary::is_serving)
         });
         // While the engine is stopped, the host can be shutting down.
-        let is_running = inventory.info.as_ref().is_some_and(|info| !info.is_stopped);
-        for known in inventory.containers.values().filter(|_| is_running) {
+        let responds = inventory.info.as_ref().is_some_and(EngineInfo::responds);
+        for known in inventory.containers.values().filter(|_| responds) {
             let protection = match known.is_serving() && failover::is_requested(site, known) {
-                true if self.checked.contains_key(&known.id) => continue,
-                true => protect(services, known).await,
+                true if !self.is_due(services, known).await => continue,
+                true => self.check(services, known).await,
                 false => Ok(None),
             };
-            let Ok(protection) = protection else { continue };
-            if protection.is_some() {
-                self.checked.insert(known.id.clone(), Instant::now());
-            }
-            if known.protection() != protection.as_ref() {
+            if let Ok(protection) = protection
+                && known.protection() != protection.as_ref()
+            {
                 let _ = inventories.set_protection(&known.id, protection).await;
             }
         }
@@ -83,26 +126,130 @@ impl Duty for Deputies {
     }
 }
 
+impl Deputies {
+    async fn is_due(&mut self, services: &Services, known: &ContainerSummary) -> bool {
+        let Some(check) = self.checks.get_mut(&known.id) else {
+            return true;
+        };
+        if check.compared_at.elapsed() < CHECK_INTERVAL {
+            return false;
+        }
+        check.compared_at = Instant::now();
+        let inspected = check.inspected.clone();
+        let inputs = self.inputs(services, known, inspected.as_ref()).await.ok();
+        inputs.is_none()
+            || self
+                .checks
+                .get(&known.id)
+                .is_none_or(|check| check.inputs != inputs)
+    }
+
+    async fn check(
+        &mut self,
+        services: &Services,
+        known: &ContainerSummary,
+    ) -> Result<Option<Protection>> {
+        let inspected = services.site.local.inspect(&known.id).await?;
+        let with_files = inspected
+            .mounts()
+            .iter()
+            .any(Mount::is_bind)
+            .then(|| inspected.clone());
+        let inputs = self.inputs(services, known, with_files.as_ref()).await?;
+        let (protection, is_lasting) = protect(services, known, inspected).await?;
+        let check = Check {
+            at: Instant::now(),
+            compared_at: Instant::now(),
+            inputs: is_lasting.then_some(inputs),
+            inspected: with_files,
+        };
+        self.checks.insert(known.id.clone(), check);
+        Ok(protection)
+    }
+
+    /// `inspected` is only needed if the container mounts files.
+    async fn inputs(
+        &mut self,
+        services: &Services,
+        known: &ContainerSummary,
+        inspected: Option<&Container>,
+    ) -> Result<Inputs> {
+        let (site, group) = (&services.site, known.labels().get(labels::GROUP));
+        self.update_surroundings(services).await?;
+        let mut siblings = Vec::new();
+        for node in site.nodes().iter() {
+            let of_service = node
+                .containers()
+                .filter(|other| other.is_serving() && other.labels().get(labels::GROUP) == group);
+            siblings.extend(of_service.map(|_| node.address));
+        }
+        let files = async {
+            let mut files = FileBundle::find(site, inspected?).await.ok()?;
+            files.read(site).await.ok()?;
+            Some(store::digest(&json!(files)))
+        };
+        Ok(Inputs {
+            siblings,
+            addresses: addresses::claimed(site, site.local.node, &known.name),
+            surroundings: Arc::clone(&self.surroundings),
+            files: files.await,
+        })
+    }
+
+    async fn update_surroundings(&mut self, services: &Services) -> Result<()> {
+        let site = &services.site;
+        if (self.surveyed.as_ref()).is_some_and(|(time, _)| time.elapsed() < CHECK_INTERVAL / 2) {
+            return Ok(());
+        }
+        let ids = services.inventories.listed_ids();
+        let mut references = self.surroundings.references.clone();
+        if self
+            .surveyed
+            .as_ref()
+            .is_none_or(|(_, earlier)| *earlier != ids)
+        {
+            let neighbours = recipe::neighbours(services).await?;
+            let all = neighbours
+                .iter()
+                .flat_map(|other| other.dependencies.references());
+            references = all.cloned().collect();
+        }
+        let statuses = site.cluster.nodes().await?.into_iter();
+        let node_labels = statuses.map(|status| status.labels).collect();
+        self.surroundings = Arc::new(Surroundings {
+            node_labels,
+            references,
+        });
+        self.surveyed = Some((Instant::now(), ids));
+        Ok(())
+    }
+}
+
 /// Returns `None` if the container has neither the label nor a restart policy that requests failover.
-async fn protect(services: &Services, known: &ContainerSummary) -> Result<Option<Protection>> {
-    let inspected = services.site.local.inspect(&known.id).await?;
+///
+/// Also returns whether the result holds until something changes.
+async fn protect(
+    services: &Services,
+    known: &ContainerSummary,
+    inspected: Container,
+) -> Result<(Option<Protection>, bool)> {
     let is_of_cluster = known.is_placed() || inspected.labels().restarts_on_chosen_node();
     let has_policy = is_of_cluster && inspected.settings().restarts_always();
     if !has_policy && policy::fails_over(known.labels()) != Ok(Some(true)) {
-        return Ok(None);
+        return Ok((None, true));
     }
-    let mut protection = Protection::default();
-    match find_deputies(services, known, inspected).await {
+    let (mut protection, mut is_lasting) = (Protection::default(), true);
+    match find_deputies(services, known, inspected, &mut is_lasting).await {
         Ok(deputies) => protection.deputies = deputies,
         Err(error) if error.is_conflict() => {
             protection.obstacle = Some(format!("{:.MAX_OBSTACLE_CHARACTERS$}", error.message));
         }
         Err(error) => return Err(error),
     }
-    Ok(Some(protection))
+    Ok((Some(protection), is_lasting))
 }
 
-/// Returns the nodes that have got the recipe of a container.
+/// Returns the nodes that have got the recipe of a container. Clears `is_lasting` if a later attempt can have another result.
 ///
 /// # Errors
 /// A conflict if there is none. Its message is a clause about the container.
@@ -110,6 +257,7 @@ async fn find_deputies(
     services: &Services,
     known: &ContainerSummary,
     inspected: Container,
+    is_lasting: &mut bool,
 ) -> Result<Vec<NodeAddr>> {
     let (site, nodes) = (&services.site, services.site.nodes());
     if nodes.by_address.len() < MIN_NODES {
@@ -138,14 +286,20 @@ async fn find_deputies(
             (None, _)
                 if was_deputy && site.cluster.downtime(node).is_none_or(|time| time < grace) =>
             {
-                deputies.push(node)
+                *is_lasting = false;
+                deputies.push(node);
             }
             (Some(engine), None) => match deliver(services, &mut package, engine).await {
-                Ok(()) => deputies.push(node),
+                Ok(()) => {
+                    // An earlier release has no keeper for the image, and reports no loss.
+                    *is_lasting &= engine.capability >= Capability::KEEPERS;
+                    deputies.push(node);
+                }
                 // The containerd store drops the image of a running container when a build takes its name. The deputy still has its copy.
                 Err(_) if was_deputy && !has_image => deputies.push(node),
                 Err(error) => {
                     tracing::warn!(%error, container = known.name, node = name, "could not prepare a node for failover");
+                    *is_lasting = false;
                     causes.push(format!("{name} could not get its image and settings"));
                 }
             },

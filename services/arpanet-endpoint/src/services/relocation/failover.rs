@@ -1,4 +1,4 @@
-//! Takes over the containers of a dead host, as their deputy.
+//! Takes over the containers of a dead host or engine, as their deputy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,8 +9,10 @@ use tokio::time::Instant;
 
 use super::standby::DiscardRecipe;
 use crate::error::{Error, Result};
-use crate::inventory::LostContainer;
-use crate::model::{AnyContainer, ContainerSummary, Generation, Member, Order, Place, policy};
+use crate::inventory::{Inventories, LostContainer};
+use crate::model::{
+    AnyContainer, ContainerSummary, EngineInfo, Generation, Member, Order, Place, policy,
+};
 use crate::services::Services;
 use crate::services::homes::Forwarding;
 use crate::services::reconciler::{Duty, Wake};
@@ -25,10 +27,14 @@ const REBOOT_FACTOR: u32 = 5;
 /// Time for which a deputy waits for each live one before it.
 const DEPUTY_DELAY: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// Time for which an engine must respond before its next failure counts as a new one. One that keeps crashing never does.
+const RECOVERY_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(crate) struct Failover {
     down_since: BTreeMap<NodeAddr, Instant>,
+    /// For each live node whose engine has stopped, when that was first and last seen.
+    stopped_engines: BTreeMap<NodeAddr, (Instant, Instant)>,
     /// The time of the last attempt for each lost container, by its id.
     attempts: BTreeMap<String, Instant>,
     forwarding: Forwarding,
@@ -57,18 +63,73 @@ impl Duty for Failover {
                 continue;
             };
             dead.insert(node.address);
-            for lost in services.inventories.lost_on(node) {
-                let id = &lost.summary.id;
-                if is_due(site, &lost.summary, &live, overdue) && !self.attempts.contains_key(id) {
-                    self.attempts.insert(id.clone(), Instant::now());
-                    site.spawn(take_over_and_log(Arc::clone(services), lost));
-                }
+            self.take_over_due(services, node, &live, overdue);
+        }
+        let settings = site.cluster.failover_settings();
+        self.stopped_engines.retain(|node, (_, last)| {
+            has_quorum && live.contains(node) && last.elapsed() < RECOVERY_TIME
+        });
+        let has_stopped = |node: &&Node| {
+            live.contains(&node.address) && node.is(|info| info.is_stopped && !info.is_hidden)
+        };
+        for node in nodes
+            .iter()
+            .filter(|node| has_quorum && settings.engines && has_stopped(node))
+        {
+            let now = Instant::now();
+            let (since, last) = self
+                .stopped_engines
+                .entry(node.address)
+                .or_insert((now, now));
+            *last = now;
+            if let Some(overdue) = since
+                .elapsed()
+                .checked_sub(settings.grace() * REBOOT_FACTOR)
+            {
+                self.take_over_due(services, node, &live, overdue);
             }
         }
         if has_quorum {
             self.forwarding.update(site, &dead).await;
         }
+        withdraw_failures(&services.inventories).await;
         Wake::After(pause)
+    }
+}
+
+impl Failover {
+    fn take_over_due(
+        &mut self,
+        services: &Arc<Services>,
+        node: &Node,
+        live: &BTreeSet<NodeAddr>,
+        overdue: Duration,
+    ) {
+        for lost in services.inventories.lost_on(node) {
+            let id = &lost.summary.id;
+            if is_due(&services.site, &lost, live, overdue) && !self.attempts.contains_key(id) {
+                self.attempts.insert(id.clone(), Instant::now());
+                services
+                    .site
+                    .spawn(take_over_and_log(Arc::clone(services), lost));
+            }
+        }
+    }
+}
+
+/// Withdraws the failed takeovers of the containers that are no longer lost.
+async fn withdraw_failures(inventories: &Inventories) {
+    let (nodes, own) = (inventories.site.nodes(), inventories.site.inventory());
+    let is_lost = |id: &String| {
+        nodes.container(id).is_some_and(|(node, known)| {
+            (node.engine.is_none() || node.is(|info| info.is_stopped))
+                && !inventories.removals().covers(known)
+        })
+    };
+    if !own.failed_takeovers.keys().all(is_lost) {
+        let _ = inventories
+            .amend(|own| own.failed_takeovers.retain(|id, _| is_lost(id)))
+            .await;
     }
 }
 
@@ -82,20 +143,19 @@ async fn grace_period(site: &Site, node: &Node) -> Duration {
 
 /// Whether its label requests failover, or else the setting for restart policies can.
 pub(crate) fn is_requested(site: &Site, container: &ContainerSummary) -> bool {
-    let label = policy::fails_over(container.labels()).ok().flatten();
-    label.unwrap_or_else(|| site.cluster.failover_settings().by_restart_policy)
+    policy::requests_failover(container.labels(), site.cluster.failover_settings())
 }
 
-fn is_due(
-    site: &Site,
-    lost: &ContainerSummary,
-    live: &BTreeSet<NodeAddr>,
-    overdue: Duration,
-) -> bool {
-    let deputies = lost.deputies().iter();
-    let mut turns = deputies.filter(|deputy| live.contains(deputy)).zip(0..);
-    lost.is_running
-        && is_requested(site, lost)
+/// A deputy whose own engine does not respond takes no turn.
+fn is_due(site: &Site, lost: &LostContainer, live: &BTreeSet<NodeAddr>, overdue: Duration) -> bool {
+    let nodes = site.nodes();
+    let works = |deputy: &&NodeAddr| {
+        live.contains(deputy) && nodes.info(**deputy).is_some_and(EngineInfo::responds)
+    };
+    let mut turns = lost.summary.deputies().iter().filter(works).zip(0..);
+    lost.summary.is_running
+        && !lost.serves
+        && is_requested(site, &lost.summary)
         && turns.any(|(node, turn)| *node == site.local.node && overdue >= DEPUTY_DELAY * turn)
 }
 
@@ -103,12 +163,16 @@ async fn take_over_and_log(services: Arc<Services>, lost: LostContainer) {
     let (container, node) = (&lost.summary.name, lost.node.address);
     match take_over(&services, &lost.summary).await {
         Ok(true) => {
-            tracing::info!(container, %node, "has taken over a container of a node that is down")
+            tracing::info!(container, %node, "has taken over a container of a node that has failed")
         }
         Ok(false) => {}
         // The message of an engine can contain settings of the container.
         Err(error) => {
-            tracing::warn!(container, %node, fault = ?error.fault, "could not take over a container")
+            tracing::warn!(container, %node, fault = ?error.fault, "could not take over a container");
+            (services
+                .inventories
+                .report_failed_takeover(&lost.summary.id, &error))
+            .await;
         }
     }
 }
@@ -118,8 +182,12 @@ async fn take_over(services: &Services, lost: &ContainerSummary) -> Result<bool>
     let site = &services.site;
     let mut driver = Driver::lock(&services.inventories, lost.unit()).await?;
     let members = driver.members().await?;
-    let is_lost =
-        |member: &Member| member.id == lost.id && member.is_lost && member.place == Place::Current;
+    let is_lost = |member: &Member| {
+        member.id == lost.id
+            && member.is_lost
+            && member.is_running
+            && member.place == Place::Current
+    };
     let is_replacement = |member: &Member| {
         let is_arriving =
             member.place == Place::Next && (member.is_running || member.is_complete());

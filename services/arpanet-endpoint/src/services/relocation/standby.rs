@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use crate::error::Result;
 use crate::inventory::{Inventories, Owner};
 use crate::keepers;
+use crate::model::EngineInfo;
 use crate::services::Services;
 use crate::services::recipe::Arrival;
 use crate::services::reconciler::{Duty, Wake};
@@ -71,17 +72,33 @@ async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
 async fn find_unneeded(inventories: &Inventories) -> BTreeSet<Owner> {
     let site = &inventories.site;
     let (nodes, removals) = (site.nodes(), inventories.removals());
-    let mut unneeded = BTreeSet::new();
-    for owner in inventories.claims.owners() {
-        let Owner::Recipe(id) = &owner else { continue };
-        let can_fail_over = nodes
-            .container(id)
-            .is_some_and(|(_, known)| known.is_running && !removals.covers(known));
-        if !can_fail_over || store::contains(site, Stored::Recipe, id).await == Ok(false) {
-            unneeded.insert(owner);
-        }
+    let mut owners = BTreeSet::from_iter(inventories.claims.owners());
+    owners.retain(|owner| matches!(owner, Owner::Recipe(_)));
+    if owners.is_empty() {
+        return owners;
     }
-    unneeded
+    let stored = BTreeSet::from_iter(store::list(site, Stored::Recipe, None).await);
+    let is_needed = |id: &String| {
+        let known = nodes.container(id).filter(|_| stored.contains(id));
+        known.is_some_and(|(_, known)| known.is_running && !removals.covers(known))
+    };
+    owners.retain(|owner| !matches!(owner, Owner::Recipe(id) if is_needed(id)));
+    owners
+}
+
+/// Makes the other nodes check their recipes, if someone has removed the keeper of one. A prune can have removed its image since.
+async fn report_losses(inventories: &Inventories) {
+    let removed = std::mem::take(&mut inventories.touched.lock().keepers);
+    let is_affected = |owner: &Owner| {
+        let claim = inventories.claims.claim(owner).unwrap_or_default();
+        matches!(owner, Owner::Recipe(_)) && !claim.keepers.is_disjoint(&removed)
+    };
+    if !removed.is_empty() && inventories.claims.owners().iter().any(is_affected) {
+        let count = |info: &mut EngineInfo| info.standby_losses += 1;
+        let _ = inventories
+            .amend(|own| own.info.iter_mut().for_each(count))
+            .await;
+    }
 }
 
 /// Handles [`ReleaseKeepers`](crate::transport::requests::ReleaseKeepers).
@@ -116,6 +133,7 @@ impl Duty for Standby {
         for owner in &earlier & &self.unneeded {
             let _ = keepers::release(&services.inventories, &owner).await;
         }
+        report_losses(&services.inventories).await;
         Wake::After(CHECK_INTERVAL)
     }
 }

@@ -60,7 +60,7 @@ fn exclude(host: &mut Host, obstacle: &str) {
 pub(super) fn is_starting(site: &Site, host: &Host) -> bool {
     let node = host.candidate.address;
     host.candidate.obstacle.is_some()
-        && matches!(&host.info, Some(info) if !info.is_hidden && !info.is_podman)
+        && matches!(&host.info, Some(info) if !info.is_hidden && !info.is_podman && (info.is_stopped || info.fault().is_none()))
         && site.cluster.live_nodes().contains(&node)
         && !site.cluster.is_drained(node)
 }

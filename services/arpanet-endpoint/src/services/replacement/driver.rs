@@ -8,15 +8,17 @@ use arpanet_core::NodeAddr;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
+use super::launch::{LaunchPlan, Verdict};
+use super::listing::{self, Listing};
 use super::members;
-use super::readiness::{self, Verify};
+use super::readiness;
 use super::retirement::Retire;
 use crate::decisions::steps::{Action, Situation};
 use crate::docker::Container;
 use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Defect, Generation, Member, Order, Place, ServiceId};
-use crate::services::{addresses, start};
+
 use crate::transport::{ClusterLock, Engine, Lease, RETRY_INTERVAL, Site, outlast_prunes};
 
 /// Time for which a step that fails is repeated.
@@ -33,6 +35,7 @@ pub(crate) async fn deploy(
 ) -> Result<()> {
     let mut driver = Driver::lock(&inventories, successor.unit()).await?;
     let successors = [Member::live(node, &successor)];
+    driver.inspected = Some(successors[0].clone());
     driver.roll_out(&successors).await.map(drop)
 }
 
@@ -56,8 +59,11 @@ pub(crate) struct Driver<'a> {
     site: &'a Site,
     service: ServiceId,
     lease: Lease,
+    listing: Listing,
+    /// A successor that a client starts. Its own steps need only the inventories, which saves a list of each engine for each replica.
+    inspected: Option<Member>,
     /// See [`Situation`].
-    verdicts: BTreeMap<String, Result<(), String>>,
+    verdicts: BTreeMap<String, Verdict>,
     failure: Option<Failure>,
     pub(crate) observer: Option<Observer<'a>>,
 }
@@ -72,16 +78,30 @@ impl<'a> Driver<'a> {
             site,
             service,
             lease,
+            listing: Listing::default(),
+            inspected: None,
             verdicts: BTreeMap::new(),
             failure: None,
             observer: None,
         })
     }
 
-    /// Another task can have changed the service while the lock was lost. So that is taken again before each list.
+    /// Asks the engines for the containers of the service.
     pub(crate) async fn members(&mut self) -> Result<Vec<Member>> {
+        self.listing.forget();
+        self.list(false).await
+    }
+
+    /// Another task can have changed the service while the lock was lost. So that is taken again before each list.
+    async fn list(&mut self, is_thorough: bool) -> Result<Vec<Member>> {
+        if self.lease.is_lost() {
+            self.listing.forget();
+        }
         self.lease.renew(self.site).await?;
-        members::list(self.inventories, &self.service).await
+        (self
+            .listing
+            .list(self.inventories, &self.service, is_thorough))
+        .await
     }
 
     /// Gives a successor with a temporary name the suffix `next`.
@@ -109,6 +129,9 @@ impl<'a> Driver<'a> {
     /// # Errors
     /// [`Fault::RolledBack`] with the cause. [`Fault::Unavailable`] if the node of a successor stays unreachable.
     pub(crate) async fn roll_out(&mut self, successors: &[Member]) -> Result<Vec<Member>> {
+        self.listing
+            .expected
+            .extend(successors.iter().map(|successor| successor.node));
         let requested = successors.first().map_or("", |first| &first.key);
         let members = self.run(Some(requested)).await?;
         for successor in successors {
@@ -154,6 +177,7 @@ impl<'a> Driver<'a> {
     /// # Errors
     /// After a rollback, with the cause.
     pub(crate) async fn take_over(mut self, engine: &Engine, id: &str) -> Result<()> {
+        self.listing.expected.insert(engine.node);
         let key = self.enlist(engine, id).await?.key;
         let members = self.run(Some(&key)).await?;
         match self.failure {
@@ -167,9 +191,15 @@ impl<'a> Driver<'a> {
 
     /// Returns the containers after the last step. See [`Situation`] for `requested`.
     pub(super) async fn run(&mut self, requested: Option<&str>) -> Result<Vec<Member>> {
-        let mut failing_since = None;
+        let (mut failing_since, mut is_thorough, mut has_inspected_all) = (None, false, false);
+        self.listing.forget();
+        let inspected = self.inspected.take();
+        if let Some(successor) = &inspected {
+            self.listing
+                .trust_inventories(self.inventories, &self.service, successor);
+        }
         loop {
-            let mut members = self.members().await?;
+            let mut members = self.list(std::mem::take(&mut is_thorough)).await?;
             let earlier_failure = failing_since.take();
             let since = earlier_failure.unwrap_or_else(Instant::now);
             self.fail_lost_move(&mut members, since);
@@ -179,9 +209,27 @@ impl<'a> Driver<'a> {
                 requested,
                 verdicts,
             };
-            let Some((member, action)) = situation.next_step() else {
+            let step = situation.next_step();
+            if let Some(successor) = &inspected
+                && self.listing.trusts_inventories()
+                && !situation.is_handover(successor, step)
+            {
+                self.listing.forget();
+                continue;
+            }
+            let Some((member, action)) = step else {
                 return Ok(members);
             };
+            // The inventories can miss a defect, and the removal of a predecessor ends the chance of a rollback.
+            let ends_trial = action == Action::Remove
+                && members
+                    .iter()
+                    .any(|other| listing::is_on_trial(other, &members) && other.succeeds(member));
+            if ends_trial && !has_inspected_all {
+                (failing_since, has_inspected_all, is_thorough) = (earlier_failure, true, true);
+                continue;
+            }
+            has_inspected_all &= action == Action::Remove;
             // A failover has already waited for the node.
             let is_failover = |other: &Member| {
                 other.replica == member.replica
@@ -205,6 +253,7 @@ impl<'a> Driver<'a> {
                 }
             };
             if let Err(error) = result {
+                self.listing.forget();
                 let since = failing_since.insert(earlier_failure.unwrap_or_else(Instant::now));
                 if since.elapsed() > RETRY_TIME {
                     return Err(error);
@@ -253,14 +302,22 @@ impl<'a> Driver<'a> {
         for companion in situation.companions((member, action)) {
             steps.extend(nodes.engine(companion.node).zip(Some(companion)));
         }
-        let attempts = steps
-            .iter()
-            .map(|(engine, own)| self.attempt(engine, own, action, situation.members));
+        let attempts =
+            (steps.iter()).map(|(engine, own)| self.attempt(engine, own, action, situation));
         let results = join_all(Vec::from_iter(attempts)).await;
         let mut outcome = Ok(());
         for ((_, own), result) in steps.into_iter().zip(results) {
             match result {
-                Ok(verdict) => self.verdicts.extend(verdict.map(|it| (own.id.clone(), it))),
+                Ok(verdict) => {
+                    match verdict {
+                        Some(Err(_)) => self.listing.forget(),
+                        _ => self.listing.apply(own, action),
+                    }
+                    if let Some(heir) = situation.local_heir((own, action)) {
+                        self.listing.apply(heir, Action::Rename(Place::Current));
+                    }
+                    self.verdicts.extend(verdict.map(|it| (own.id.clone(), it)));
+                }
                 Err(error) => outcome = outcome.and(Err(error)),
             }
         }
@@ -273,58 +330,34 @@ impl<'a> Driver<'a> {
         engine: &Engine,
         member: &Member,
         action: Action,
-        members: &[Member],
-    ) -> Result<Option<Result<(), String>>> {
+        situation: Situation<'_>,
+    ) -> Result<Option<Verdict>> {
         self.observer.inspect(|observe| observe(member, action));
         match action {
-            Action::Launch => return self.launch(engine, member, members).await.map(Some),
-            Action::Rename(place) => members::rename(engine, member, place).await?,
+            Action::Launch => {
+                let plan = LaunchPlan::new(self.site, member, situation.members);
+                return plan.send(self.inventories, engine).await.map(Some);
+            }
+            Action::Rename(place) => {
+                let mut renamings = vec![(member, place)];
+                if let Some(heir) = situation.local_heir((member, action)) {
+                    (self.observer)
+                        .inspect(|observe| observe(heir, Action::Rename(Place::Current)));
+                    renamings.push((heir, Place::Current));
+                }
+                members::rename_all(engine, &renamings).await?;
+            }
             Action::Retire => engine.ask(Retire::with(&member.id)).await?,
             Action::Remove => members::remove(engine, &member.id).await?,
         }
         Ok(None)
     }
 
-    /// The inner error is the end of a sentence about the container.
-    async fn launch(
-        &self,
-        engine: &Engine,
-        member: &Member,
-        members: &[Member],
-    ) -> Result<Result<(), String>> {
-        let former = addresses::of_replica(self.site, member, members);
-        let is_latest = !members.iter().any(|other| other.succeeds(member));
-        let is_on_data = is_latest && member.generation.order == Order::DeployOnData;
-        if !member.is_running {
-            let inspected = engine.inspect(&member.id).await?;
-            let stopped = start::Inspected::new(self.inventories, engine, &inspected);
-            // After one replica has started on the data, no failure of another one can bring the predecessors back.
-            let has_used_data = |other: &Member| {
-                is_on_data && other.generation == member.generation && other.has_started
-            };
-            if let Err(error) = stopped.try_start(&former).await?
-                && !members.iter().any(has_used_data)
-            {
-                return Ok(Err(format!("could not start: {error}")));
-            }
-        }
-        if is_on_data || (is_latest && member.generation.order == Order::Failover) {
-            return Ok(Ok(()));
-        }
-        let serving = members
-            .iter()
-            .filter(|other| other.place == Place::Current && other.is_running);
-        let earlier = serving.filter(|other| other.generation.number < member.generation.number);
-        let earlier = earlier.max_by_key(|other| (!other.is_lost, other.replica == member.replica));
-        let ports = readiness::listeners_of(self.site, earlier).await;
-        engine.ask(Verify::with(&member.id, ports, former)).await
-    }
-
     async fn record_failure(&mut self, engine: &Engine, member: &Member) {
         let cause = match self.verdicts.get(&member.id) {
             Some(Err(cause)) => cause.clone(),
             _ => {
-                let defect = members::find_defect(&self.site.nodes(), member).await;
+                let defect = listing::find_defect(&self.site.nodes(), member).await;
                 let inspected = engine.inspect(&member.id).await.unwrap_or_default();
                 readiness::explain(defect.unwrap_or(Defect::Restarted), &inspected)
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::timeout;
 
-use super::members;
+use super::{listing, members};
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Member, Place};
@@ -43,14 +43,14 @@ pub(crate) async fn prepare(inspected: Inspected<'_>, end: &End) -> Result<bool>
         return Ok(true);
     }
     let service = container.unit();
-    let is_rolling_back = (members::list(inventories, &service).await?.iter())
+    let is_rolling_back = (listing::list(inventories, &service).await?.iter())
         .any(|member| member.place == Place::Failed);
     let limit = match is_rolling_back {
         true => ROLLBACK_TIMEOUT,
         false => LOCK_TIMEOUT,
     };
     let lease = timeout(limit, site.lock(ClusterLock::Service(service.clone()))).await;
-    let mut others = members::list(inventories, &service).await?;
+    let mut others = listing::list(inventories, &service).await?;
     let exists = others.iter().any(|member| member.id == id);
     // After a partition, a client can choose between two containers with the name.
     let is_duplicate = |other: &Member| exists && [other.place, place] == [Place::Current; 2];

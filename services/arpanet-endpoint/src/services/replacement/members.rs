@@ -1,96 +1,88 @@
-//! Lists, renames and removes the containers of a service.
+//! Renames and removes the containers of a service.
 
-use arpanet_core::application::Cause;
-use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
 
 use super::retirement::Retire;
 use crate::docker::Status;
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
-use crate::model::{
-    AnyContainer, ContainerSummary, Defect, Member, Order, Place, Removal, ServiceId,
-};
-use crate::transport::{Engine, Nodes, RemovalOptions, Selection};
+use crate::model::{Capability, Member, Place, Removal};
+use crate::transport::requests::Refresh;
+use crate::transport::{Engine, RemovalOptions, peer_requests};
 
-/// Asks all engines for the containers of a service. Those of a deploy that a prune has just removed are restored first.
-pub(crate) async fn list(inventories: &Inventories, service: &ServiceId) -> Result<Vec<Member>> {
-    let nodes = inventories.site.nodes();
-    let filter = service.label_filter();
-    let mut answers = nodes.list(Selection::Labels(&filter)).await?;
-    let is_expected =
-        |known: &ContainerSummary| known.place() != Place::Current && known.unit() == *service;
-    if inventories
-        .restore_pruned(&answers.found, is_expected)
-        .await
-    {
-        answers = nodes.list(Selection::Labels(&filter)).await?;
-    }
-    let (removals, mut members) = (inventories.removals(), Vec::new());
-    for (engine, list) in &answers.found {
-        for listed in list {
-            // One that a prune is removing would count as a container that has exited.
-            if listed.unit() == *service
-                && !removals.covers(listed)
-                && !engine.has_removed(listed).await
-            {
-                members.push(Member::live(engine.node, listed));
-            }
-        }
-    }
-    for node in &answers.unreachable {
-        for lost in inventories.lost_on(node) {
-            if lost.summary.unit() == *service {
-                members.push(Member::lost(node.address, &lost.summary));
-            }
-        }
-    }
-    let all = members.clone();
-    let on_trial = members.iter_mut().filter(|member| {
-        member.place == Place::Current
-            && member.generation.order != Order::DeployOnData
-            && all.iter().any(|other| member.succeeds(other))
-    });
-    let checks = on_trial.map(|member| async {
-        let defect = find_defect(&nodes, member).await;
-        member.is_broken = defect.is_some_and(Defect::blames_version);
-    });
-    join_all(Vec::from_iter(checks)).await;
-    Ok(members)
+peer_requests! {
+    /// Renames containers of the receiver in this order, and replies when all nodes have the new names.
+    POST "replacement/rename" since KEEPERS: Rename(; renamings: Renamings) -> Result<()>;
 }
 
-/// Inspects a container, because a list shows neither a lack of memory nor an earlier restart.
-pub(super) async fn find_defect(nodes: &Nodes, member: &Member) -> Option<Defect> {
-    let engine = nodes.engine(member.node).filter(|_| !member.is_lost)?;
-    let known = nodes.container(&member.id);
-    let cause = known.and_then(|(_, known)| known.condition().cause);
-    let inspected = engine.inspect(&member.id).await.ok()?;
-    Defect::of(&inspected, cause == Some(Cause::Unhealthy))
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Renamings {
+    steps: Vec<Renaming>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Renaming {
+    container: String,
+    name: String,
+    is_retired: bool,
 }
 
 /// Gives a container the name of a place. Returns when the inventories have that name.
 pub(crate) async fn rename(engine: &Engine, member: &Member, place: Place) -> Result<()> {
-    let (id, name) = (&member.id, member.name_in(place));
-    if let Err(error) = engine.rename(id, &name).await {
-        // Docker 20.10 cannot rename a container that waits for its restart: "sandbox … not found".
-        if !error.is_not_found() || engine.inspect(id).await?.status() != Status::Restarting {
-            return Err(error);
-        }
-        engine.stop(id).await?;
-        let renamed = engine.rename(id, &name).await;
-        if !place.is_retired() {
-            engine.start(id).await?;
-        }
-        renamed?;
+    rename_all(engine, &[(member, place)]).await
+}
+
+/// Sends [`Rename`]. For a node of an earlier release, this node takes the steps.
+pub(super) async fn rename_all(engine: &Engine, all: &[(&Member, Place)]) -> Result<()> {
+    let steps = Vec::from_iter(all.iter().map(|(member, place)| Renaming {
+        container: member.id.clone(),
+        name: member.name_in(*place),
+        is_retired: place.is_retired(),
+    }));
+    let renamings = Renamings { steps };
+    match engine
+        .ask(Rename::with(&renamings))
+        .await
+        .unless(Fault::Unsupported)?
+    {
+        Some(result) => result,
+        None => apply_renamings(engine, renamings).await,
     }
-    let _ = engine.announce(&[id]).await;
+}
+
+/// Handles [`Rename`].
+pub(crate) async fn apply_renamings(engine: &Engine, renamings: Renamings) -> Result<()> {
+    for Renaming {
+        container: id,
+        name,
+        is_retired,
+    } in &renamings.steps
+    {
+        if let Err(error) = engine.rename(id, name).await {
+            // Docker 20.10 cannot rename a container that waits for its restart: "sandbox … not found".
+            if !error.is_not_found() || engine.inspect(id).await?.status() != Status::Restarting {
+                return Err(error);
+            }
+            engine.stop(id).await?;
+            let renamed = engine.rename(id, name).await;
+            if !is_retired {
+                engine.start(id).await?;
+            }
+            renamed?;
+        }
+    }
+    let ids = Vec::from_iter(renamings.steps.into_iter().map(|step| step.container));
+    let _ = engine.ask(Refresh::with(ids, false, true)).await;
     Ok(())
 }
 
 /// As in Compose, the anonymous volumes stay, because the successor can have them.
 pub(crate) async fn remove(engine: &Engine, id: &str) -> Result<()> {
     let removed = engine.remove(id, RemovalOptions::FORCED).await;
-    removed.unless(Fault::NotFound)?;
-    let _ = engine.announce(&[id]).await;
+    // The endpoint of a current release announces its own removals.
+    if removed.unless(Fault::NotFound)?.is_none() || engine.capability < Capability::KEEPERS {
+        let _ = engine.announce_container(id).await;
+    }
     Ok(())
 }
 

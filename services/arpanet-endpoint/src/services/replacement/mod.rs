@@ -6,6 +6,8 @@
 
 pub(crate) mod driver;
 pub(crate) mod ending;
+pub(crate) mod launch;
+pub(crate) mod listing;
 pub(crate) mod members;
 pub(crate) mod readiness;
 pub(crate) mod retirement;

@@ -1,8 +1,10 @@
 //! Waits until a successor is ready, on its own node, or explains why it is not.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::application::ServingState;
 use arpanet_core::health::ContainerHealth;
 use arpanet_core::ingress::IngressPort;
 use arpanet_core::runtime::{Exec, ExecOutput, ExecSpec, LogOptions};
@@ -10,14 +12,14 @@ use arpanet_core::{AppAddr, ContainerName, label};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::sockets::{ListListeners, Sockets};
+use super::sockets::Sockets;
 use crate::docker::{Container, Settings};
 use crate::error::Result;
 use crate::inventory::Inventories;
 use crate::model::{Defect, Member, policy};
 use crate::services::addresses;
 use crate::services::start::Inspected;
-use crate::transport::{Engine, Site, peer_requests};
+use crate::transport::{Engine, Nodes, Site, peer_requests};
 
 /// The start period of the engine's check is added.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -26,6 +28,7 @@ const DEFAULT_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which a container without a check or a port must run.
 const MIN_UPTIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const INSPECTION_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_OUTPUT_BYTES: usize = 2_000;
 const LOG_LINES: usize = 15;
@@ -37,17 +40,6 @@ peer_requests! {
     POST "replacement/verify" since MOVES: Verify(container: String, listeners: BTreeSet<u16>, former: Vec<AppAddr>) -> Result<(), String>;
     /// Returns whether a container has passed its health check in a deploy. Its engine runs that check much later.
     POST "replacement/ready" since MOVES: IsMarkedReady(container: String) -> bool;
-}
-
-/// Returns the `listeners` for [`Verify`]. `earlier` runs the previous version.
-pub(super) async fn listeners_of(site: &Site, earlier: Option<&Member>) -> BTreeSet<u16> {
-    if let Some(earlier) = earlier
-        && let Some(engine) = site.nodes().engine(earlier.node)
-    {
-        let request = ListListeners::with(&earlier.id);
-        return engine.ask(request).await.unwrap_or_default();
-    }
-    BTreeSet::new()
 }
 
 /// Sends [`Verify`] for a started container without a running predecessor. The inner error ends with the last lines of its log.
@@ -121,7 +113,10 @@ impl Trial<'_> {
         let verdict = tokio::select! {
             biased;
             failure = self.wait_for_defect() => Err(failure?),
-            verdict = self.pass_checks() => verdict,
+            verdict = self.pass_checks() => match verdict {
+                Ok(()) => self.find_defect().await?.map_or(Ok(()), Err),
+                failure => failure,
+            },
             () = sleep(limit) => Err(format!(
                 "has not become ready within {} ({setting} sets this time): {}",
                 humantime::format_duration(limit),
@@ -131,16 +126,34 @@ impl Trial<'_> {
         Ok(verdict)
     }
 
+    /// Inspects the container when its summary shows that it can have a defect, and rarely otherwise.
     async fn wait_for_defect(&self) -> Result<String> {
+        let (mut changes, id) = (self.site.nodes.subscribe(), self.container.id());
+        let is_suspect = |nodes: &Arc<Nodes>| {
+            let known = nodes.container(id).map(|(_, known)| known);
+            known.is_none_or(|known| {
+                known.state() != ServingState::Created && known.can_have_defect()
+            })
+        };
+        let mut defect =
+            Defect::of(&self.container, false).map(|defect| explain(defect, &self.container));
         loop {
-            let current = self.site.local.inspect(self.container.id()).await?;
-            let restart =
-                (current.started_at() != self.container.started_at()).then_some(Defect::Restarted);
-            if let Some(defect) = Defect::of(&current, false).or(restart) {
-                return Ok(explain(defect, &current));
+            if let Some(explanation) = defect {
+                return Ok(explanation);
             }
             sleep(POLL_INTERVAL).await;
+            let suspected = async { drop(changes.wait_for(is_suspect).await) };
+            let _ = timeout(INSPECTION_INTERVAL, suspected).await;
+            defect = self.find_defect().await?;
         }
+    }
+
+    async fn find_defect(&self) -> Result<Option<String>> {
+        let current = self.site.local.inspect(self.container.id()).await?;
+        let restart =
+            (current.started_at() != self.container.started_at()).then_some(Defect::Restarted);
+        let defect = Defect::of(&current, false).or(restart);
+        Ok(defect.map(|defect| explain(defect, &current)))
     }
 
     async fn pass_checks(&self) -> Result<(), String> {
@@ -176,6 +189,7 @@ impl Trial<'_> {
         let (limit, started) = (limit.unwrap_or(DEFAULT_CHECK_TIMEOUT), Instant::now());
         *self.obstacle.lock() = "its health check does not end".to_owned();
         loop {
+            let _ = timeout(MAX_CHECK_INTERVAL, self.wait_for_listener()).await;
             *self.obstacle.lock() = match timeout(limit, self.run(command)).await {
                 Ok(Ok((0, _))) => return,
                 Ok(Ok((code, output))) => {
@@ -185,6 +199,16 @@ impl Trial<'_> {
                 Err(_) => format!("its health check does not end within {limit:?}"),
             };
             sleep((started.elapsed() / 10).clamp(POLL_INTERVAL, MAX_CHECK_INTERVAL)).await;
+        }
+    }
+
+    /// Each run of a check starts a process in the container. That is futile while a server does not listen yet.
+    async fn wait_for_listener(&self) {
+        let is_silent = |sockets: Sockets| sockets.listening.is_empty();
+        while !self.earlier_ports.is_empty()
+            && (Sockets::of(self.site, &self.container).await).is_some_and(is_silent)
+        {
+            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -9,8 +9,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::sockets::Sockets;
 use crate::docker::Status;
 use crate::error::{Error, Result};
+use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Place};
-use crate::transport::{LocalLock, RESTART_TIME, RETRY_INTERVAL, Site, peer_requests};
+use crate::transport::{
+    CALL_TIMEOUT, LocalLock, Nodes, RESTART_TIME, RETRY_INTERVAL, Site, peer_requests,
+};
 
 /// Time in which a node gets the records of a renamed container.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,21 +31,30 @@ peer_requests! {
 }
 
 /// Handles [`Retire`].
-pub(crate) async fn retire(site: &Site, id: &str) -> Result<()> {
-    let _lock = site.lock_locally(LocalLock::Retirement(id)).await;
-    drain_and_stop(site, id).await
+pub(crate) async fn retire(inventories: &Inventories, id: &str) -> Result<()> {
+    let _lock = inventories
+        .site
+        .lock_locally(LocalLock::Retirement(id))
+        .await;
+    drain_and_stop(inventories, id).await
 }
 
 /// Retires a container in the background, unless that is under way.
-pub(super) fn begin(site: &Arc<Site>, id: &str) {
+pub(super) fn begin(inventories: &Arc<Inventories>, id: &str) {
+    let site = &inventories.site;
     if let Ok(lock) = site.mutex(LocalLock::Retirement(id)).try_lock_owned() {
-        let (shared, id) = (Arc::clone(site), id.to_owned());
+        let (shared, id) = (Arc::clone(inventories), id.to_owned());
         site.spawn(async move { drop((drain_and_stop(&shared, &id).await, lock)) });
     }
 }
 
-async fn drain_and_stop(site: &Site, id: &str) -> Result<()> {
+async fn drain_and_stop(inventories: &Inventories, id: &str) -> Result<()> {
+    let site = &*inventories.site;
     let container = site.local.inspect(id).await?;
+    if !container.is_running() && inventories.claims.has_spare(container.key()) {
+        return Ok(());
+    }
+    let grace = container.settings().stop_timeout().unwrap_or(DEFAULT_GRACE);
     if container.status() == Status::Running && container.place() == Place::Old {
         if site.gives_address(&container) {
             let _ = timeout(RESTART_TIME, wait_for_handover(site, container.name())).await;
@@ -55,14 +67,29 @@ async fn drain_and_stop(site: &Site, id: &str) -> Result<()> {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        let grace = container.settings().stop_timeout().unwrap_or(DEFAULT_GRACE);
         let _ = timeout(grace, idle).await;
     }
     // It can have got its name back meanwhile.
     if site.local.inspect(id).await?.place().is_retired() {
         // A rollback needs it again.
-        let _ = site.local.keep(id).await;
-        site.local.stop(id).await?;
+        if !inventories.claims.has_spare(container.key()) {
+            let _ = site.local.keep(id).await;
+        }
+        let stop = site.local.stop(id);
+        site.local
+            .within(grace.saturating_add(CALL_TIMEOUT), stop)
+            .await?;
+        // Until the inventory has the stop, this node would begin the retirement again.
+        let has_stopped = |nodes: &Arc<Nodes>| {
+            nodes
+                .container(id)
+                .is_none_or(|(_, known)| !known.is_running)
+        };
+        let mut changes = site.nodes.subscribe();
+        let _ = timeout(RECORD_TIMEOUT, async {
+            drop(changes.wait_for(has_stopped).await)
+        })
+        .await;
     }
     Ok(())
 }

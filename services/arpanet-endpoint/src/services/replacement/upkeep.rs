@@ -1,30 +1,75 @@
 //! Ends what clients and other nodes have left on this one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::application::ServingState;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::driver::Driver;
 use super::{members, retirement};
+use crate::decisions::steps::Situation;
 use crate::docker::labels;
+use crate::error::Error;
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, ContainerSummary, Place, ServiceId};
+use crate::model::{
+    AnyContainer, Capability, ContainerSummary, EngineInfo, Member, Place, ServiceId,
+};
 use crate::services::Services;
 use crate::services::reconciler::{Duty, Wake};
 use crate::services::relocation::failover;
-use crate::transport::{LocalLock, Node};
+use crate::transport::{LocalLock, Node, Site};
 
 /// How often a node checks whether it must continue the deploys of its containers.
 const RESUME_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The pause after a failed attempt, unless something changes.
+const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Retires the replaced containers of this node, removes its abandoned ones, and continues their deploys.
 #[derive(Debug, Default)]
 pub(crate) struct Upkeep {
     /// When the unsettled services are continued. Their clients get the first chance.
     due: Option<Instant>,
+    /// The last attempt for each unsettled service.
+    attempts: BTreeMap<ServiceId, Arc<Mutex<Option<Attempt>>>>,
+}
+
+/// An attempt to continue a deploy that has ended. Without a change, another one would end in the same way.
+#[derive(Debug)]
+struct Attempt {
+    circumstances: Circumstances,
+    failed_at: Option<Instant>,
+}
+
+/// What the inventories show of a service, and whether this node has a majority.
+type Circumstances = (Vec<Member>, bool);
+
+fn circumstances(site: &Site, service: &ServiceId) -> Circumstances {
+    let mut members = Vec::new();
+    for node in site.nodes().iter() {
+        let responds = node.engine.is_some() && node.is(EngineInfo::responds);
+        let has_all_facts = node.is(|info| info.capability() >= Capability::KEEPERS);
+        let own = node.containers().filter(|known| known.unit() == *service);
+        members.extend(own.map(|known| Member {
+            is_broken: known.can_have_defect() || !has_all_facts,
+            is_lost: !responds,
+            ..Member::published(node.address, known)
+        }));
+    }
+    (members, site.cluster.has_quorum())
+}
+
+/// Whether the engines must be asked. Most of the time, a deploy only waits for its client.
+fn can_need_step((members, _): &Circumstances) -> bool {
+    let situation = Situation {
+        members,
+        requested: None,
+        verdicts: &BTreeMap::new(),
+    };
+    situation.next_step().is_some() || members.iter().any(|member| member.is_lost)
 }
 
 impl Duty for Upkeep {
@@ -37,14 +82,19 @@ impl Duty for Upkeep {
                 Place::Temporary if known.state() == ServingState::Crashed => {
                     drop(members::remove(&site.local, &known.id).await)
                 }
-                Place::Old if known.is_running => retirement::begin(site, &known.id),
+                Place::Old if known.is_running => {
+                    retirement::begin(&services.inventories, &known.id)
+                }
                 _ => {}
             }
             unsettled.insert(known.unit());
         }
+        self.attempts
+            .retain(|service, _| unsettled.contains(service));
         if self.due.take_if(|time| *time <= Instant::now()).is_some() {
             for service in &unsettled {
-                resume(&services.inventories, service);
+                let attempt = self.attempts.entry(service.clone()).or_default();
+                resume(&services.inventories, service, attempt);
             }
         }
         let next = self.due.unwrap_or_else(|| Instant::now() + RESUME_INTERVAL);
@@ -73,21 +123,44 @@ fn has_failed_over(inventories: &Inventories, own: &ContainerSummary) -> bool {
         && others.flat_map(Node::containers).any(is_successor)
 }
 
-/// Applies the steps that need no client in the background, unless that is under way.
-fn resume(inventories: &Arc<Inventories>, service: &ServiceId) {
-    let mutex = inventories.site.mutex(LocalLock::Resumption(service));
-    let Ok(lock) = mutex.try_lock_owned() else {
+/// Applies the steps that need no client in the background, unless that is under way, or nothing has changed since the `last` attempt.
+fn resume(inventories: &Arc<Inventories>, service: &ServiceId, last: &Arc<Mutex<Option<Attempt>>>) {
+    let site = &inventories.site;
+    let Ok(lock) = site.mutex(LocalLock::Resumption(service)).try_lock_owned() else {
         return;
     };
-    let (shared, service) = (Arc::clone(inventories), service.clone());
-    inventories.site.spawn(async move {
+    let current = circumstances(site, service);
+    let is_futile = |last: &Attempt| {
+        last.circumstances == current
+            && last
+                .failed_at
+                .is_none_or(|time| time.elapsed() < RETRY_INTERVAL)
+    };
+    if !can_need_step(&current) || last.lock().as_ref().is_some_and(is_futile) {
+        return;
+    }
+    let (shared, service, last) = (Arc::clone(inventories), service.clone(), Arc::clone(last));
+    site.spawn(async move {
         let run = async {
             let mut driver = Driver::lock(&shared, service.clone()).await?;
-            driver.run(None).await
+            // The holder of the lock has usually ended the deploy.
+            let circumstances = circumstances(&shared.site, &service);
+            if can_need_step(&circumstances) {
+                driver.run(None).await?;
+            }
+            Ok::<_, Error>(circumstances)
         };
-        if let Err(error) = run.await {
-            tracing::debug!(%error, %service, "could not continue a deploy");
-        }
+        let (circumstances, failed_at) = match run.await {
+            Ok(circumstances) => (circumstances, None),
+            Err(error) => {
+                tracing::debug!(%error, %service, "could not continue a deploy");
+                (current, Some(Instant::now()))
+            }
+        };
+        *last.lock() = Some(Attempt {
+            circumstances,
+            failed_at,
+        });
         drop(lock);
     });
 }

@@ -1,5 +1,8 @@
 //! The failures of hosts and containers, and what an operator does about them.
 
+use std::time::Duration;
+
+use arpanet_testkit::engine::Ailment;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
@@ -20,6 +23,34 @@ impl Run {
             println!("power off {host}");
             self.cluster.power_off(host).await;
         }
+    }
+
+    /// Runs a command while an engine is frozen, slow or full. The client fails the test if a request does not end.
+    pub(super) async fn command_with_sick_engine(&mut self, host: usize) {
+        let slow = Ailment::Slow(Duration::from_secs(self.random.random_range(1..30)));
+        let ailments = [
+            Ailment::Frozen,
+            Ailment::RuntimeHung,
+            slow,
+            Ailment::DiskFull,
+        ];
+        let ailment = *ailments.choose(&mut self.random).unwrap();
+        let mut others = self.entry_nodes();
+        others.retain(|other| *other != host);
+        let (Some(entry), true) = (others.choose(&mut self.random), self.is_whole()) else {
+            return;
+        };
+        println!("{ailment:?} on {host}");
+        self.cluster.set_ailment(host, ailment);
+        wait(*[0, 5, 30].choose(&mut self.random).unwrap()).await;
+        let docker = self.cluster.docker(*entry);
+        let outcome = docker
+            .converge(&self.project[..1], self.random.random())
+            .await;
+        println!("up of web on {entry}: {outcome:?}");
+        self.removed.extend(docker.removed.lock().drain(..));
+        self.cluster.set_ailment(host, None);
+        wait(90).await;
     }
 
     /// Forgets the only host that is off or cut off.

@@ -1,4 +1,4 @@
-//! Sends random commands to random entry nodes, between moves, prunes, partitions, power cuts, `forget` and `rejoin`.
+//! Sends random commands to random entry nodes, between moves, prunes, partitions, power cuts, sick engines, `forget` and `rejoin`.
 //!
 //! Faults also interrupt deploys and moves. After each step, the [`checks`] compare `status` with the engines, and the [`ledger`]
 //! reads all acknowledged writes by each way to their service. A *calm* run has no command that ends a container.
@@ -178,7 +178,8 @@ impl Run {
             (23..25, _) => self.restore_table(host).await,
             (25..27, _) => self.prune_engines().await,
             (27, _) => self.fail_over(host).await,
-            (28..34, true) => self.repair().await,
+            (28..30, _) => self.command_with_sick_engine(host).await,
+            (30..34, true) => self.repair().await,
             (_, true) => return self.command(Command::RecreateDatabase).await,
             (_, false) => {
                 let command = *Command::RANDOM.choose(&mut self.random).unwrap();

@@ -171,7 +171,7 @@ async fn accept(services: &Services, shipment: Shipment) -> Result<()> {
     }
     Disk::sync(site).await?;
     // A node that knows the receipt must know the volumes and the containers.
-    site.local.ask(Refresh::with(ids, false)).await?;
+    site.local.ask(Refresh::with(ids, false, false)).await?;
     let publish = |state: &mut StoredState| {
         for [key, _] in &transfer.containers {
             state.removals.insert(Removal {

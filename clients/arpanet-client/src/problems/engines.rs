@@ -1,0 +1,101 @@
+//! The problems of Docker engines, and of the memory limits of their containers.
+
+use arpanet_core::NodeAddr;
+use arpanet_core::application::EngineFault;
+use arpanet_core::discovery::Health;
+
+use super::ProblemLevel::{Failure, Warning};
+use super::{ClusterState, Problem, ProblemKind, Subject};
+use crate::ListedInstance;
+
+const MIB: u64 = 1 << 20;
+
+/// Whether an instance stands for the Docker API of its node.
+pub(super) fn is_engine(instance: &ListedInstance) -> bool {
+    instance.id.as_str() == format!("{}:docker", instance.node)
+}
+
+pub(super) fn of_faults(state: &ClusterState) -> Vec<Problem> {
+    let instances = (state.details.status.services.iter()).flat_map(|service| &service.instances);
+    let fails_check = |node: NodeAddr| {
+        let mut own = instances.clone().filter(|instance| instance.node == node);
+        own.any(|instance| is_engine(instance) && instance.health == Health::Critical)
+    };
+    let describe = |(node, fault): (&NodeAddr, &EngineFault)| {
+        let (detail, hint) = match fault {
+            // The problem of its service reports that.
+            EngineFault::Stopped if fails_check(*node) => return None,
+            EngineFault::Stopped => (
+                "The states of its containers can be outdated.",
+                "on its host, `systemctl status docker` shows its state, and `systemctl start docker` starts it",
+            ),
+            EngineFault::DiskFull => (
+                "It gets only the containers that no other node can run.",
+                "free some space on its host; `docker system df` shows what Docker uses",
+            ),
+            _ => (
+                "It gets no new containers, and its own are shown as last seen.",
+                "on its host, `journalctl -u docker -u containerd` can show the cause; `systemctl restart containerd docker` also restarts its containers",
+            ),
+        };
+        let message = format!("node {} {fault}", state.describe(*node));
+        let problem = Problem::new(ProblemKind::EngineFailing, Failure, message, hint);
+        Some(
+            problem
+                .detail(detail.to_owned())
+                .about([Subject::new("node", node)]),
+        )
+    };
+    let faults = state.applications.engine_faults.iter();
+    faults.filter_map(describe).collect()
+}
+
+/// A failover ignores free memory if no deputy has enough.
+pub(super) fn of_memory_limits(state: &ClusterState) -> Vec<Problem> {
+    let overbooked = state.nodes.iter().filter_map(|node| {
+        let (address, size) = (node.listed.address, node.resources?.memory_bytes);
+        let limits = *state.applications.memory_limits.get(&address)?;
+        let message = format!("the memory of {} is overbooked", state.describe(address));
+        let detail = format!(
+            "The limits of its containers add up to {} MiB, and it has {} MiB.",
+            limits / MIB,
+            size / MIB
+        );
+        let hint = "`arpanet2 rebalance` or `arpanet2 move` takes containers to other nodes; or lower their limits";
+        let problem = Problem::new(ProblemKind::Node, Warning, message, hint).detail(detail);
+        (state.is_current(address) && (1..limits).contains(&size))
+            .then(|| problem.about([Subject::new("node", address)]))
+    });
+    overbooked.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::StatusDetails;
+
+    #[test]
+    fn overbooked_memory_is_a_warning_that_does_not_degrade_the_cluster() {
+        let node = json!({"address": "0.1", "name": "node1", "role": "server", "state": "alive", "resources": {"memory_bytes": 512 * MIB}});
+        let details = json!({
+            "node": node, "ready": true, "version": "", "cluster": "", "stack": {"overlay": "", "discovery": "", "runtime": ""},
+            "nodes": [node], "services": [],
+        });
+        let mut state =
+            ClusterState::from(serde_json::from_value::<StatusDetails>(details).unwrap());
+        state.nodes = vec![serde_json::from_value(node).unwrap()];
+        for (limits, count) in [(512, 0), (513, 1)] {
+            let applications = Arc::make_mut(&mut state.applications);
+            applications
+                .memory_limits
+                .insert("0.1".parse().unwrap(), limits * MIB);
+            let problems = of_memory_limits(&state);
+            assert_eq!(problems.len(), count);
+            assert!(problems.iter().all(|problem| !problem.degrades));
+        }
+    }
+}

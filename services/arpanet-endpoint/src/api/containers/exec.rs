@@ -1,0 +1,42 @@
+//! The routes of commands in containers. The id of such a command does not name its engine.
+
+use std::collections::VecDeque;
+
+use arpanet_core::NodeAddr;
+use hyper::StatusCode;
+use parking_lot::Mutex;
+
+use crate::api::DockerApi;
+use crate::docker::Json;
+use crate::error::{Error, Result};
+use crate::transport::{Engine, Request, Response, proxy, response};
+
+/// For earlier commands, and those of other entry nodes, all engines are asked.
+const MAX_REMEMBERED: usize = 256;
+
+/// The ids and the nodes of the last commands that this endpoint has created.
+#[derive(Debug, Default)]
+pub(crate) struct Execs(Mutex<VecDeque<(String, NodeAddr)>>);
+
+pub(super) async fn create(api: &DockerApi, engine: &Engine, request: Request) -> Result<Response> {
+    let created = engine.json(request).await?;
+    let mut execs = api.execs.0.lock();
+    execs.push_front((created["Id"].text().to_owned(), engine.node));
+    execs.truncate(MAX_REMEMBERED);
+    Ok(response::json(StatusCode::CREATED, &created))
+}
+
+/// Handles `/exec/PATH`.
+pub(crate) async fn route(api: &DockerApi, request: Request) -> Result<Response> {
+    let (site, path) = (&api.services.site, request.subpath());
+    let (id, nodes) = (path.split('/').next().unwrap_or_default(), site.nodes());
+    let node = (api.execs.0.lock().iter()).find_map(|(own, node)| (own == id).then_some(*node));
+    if let Some(engine) = node.and_then(|node| nodes.engine(node)) {
+        return proxy::forward(site, engine, request).await;
+    }
+    let inspection = Request::get(format!("/exec/{id}/json"));
+    let found = nodes.ask_all(&inspection).await?.found;
+    let missing = || Error::not_found(format!("No such exec instance: {id}"));
+    let (engine, _) = found.first().ok_or_else(missing)?;
+    proxy::forward(site, engine, request).await
+}

@@ -1,0 +1,103 @@
+//! Judges this node's engine, and publishes the verdict. Other nodes then need no timeout to find out.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_core::application::EngineFault;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::Inventories;
+
+const PING_INTERVAL: Duration = Duration::from_secs(4);
+/// An engine answers a ping without any lock, also under load.
+const PING_TIMEOUT: Duration = Duration::from_secs(8);
+/// The engine asks containerd for its version. That is rare, because it also runs programs for theirs.
+const VERSION_INTERVAL: Duration = Duration::from_secs(15);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(12);
+const DISK_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause between the probes of an engine that has failed the last one.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The results of the last probes.
+#[derive(Debug, Default)]
+pub(super) struct EngineHealth {
+    is_frozen: bool,
+    is_runtime_hung: bool,
+    is_disk_full: bool,
+    /// The engine's `DockerRootDir`. Empty until it has responded once.
+    pub(super) data_directory: String,
+}
+
+impl EngineHealth {
+    pub(super) fn fault(&self) -> Option<EngineFault> {
+        let faults = [
+            (self.is_frozen, EngineFault::Frozen),
+            (self.is_runtime_hung, EngineFault::RuntimeHung),
+            (self.is_disk_full, EngineFault::DiskFull),
+        ];
+        let mut faults = faults.into_iter();
+        faults.find_map(|(applies, fault)| applies.then_some(fault))
+    }
+}
+
+pub(super) async fn run(inventories: Arc<Inventories>) {
+    let (site, health) = (&inventories.site, &inventories.health);
+    let probe_engine = async {
+        loop {
+            let is_frozen = site.local.hangs_at("/_ping", PING_TIMEOUT).await;
+            record(&inventories, |health| health.is_frozen = is_frozen).await;
+            sleep(if is_frozen {
+                RECHECK_INTERVAL
+            } else {
+                PING_INTERVAL
+            })
+            .await;
+        }
+    };
+    let probe_runtime = async {
+        let mut is_hung = false;
+        loop {
+            sleep(if is_hung {
+                RECHECK_INTERVAL
+            } else {
+                VERSION_INTERVAL
+            })
+            .await;
+            let has_containerd = (site.inventory().info.as_ref()).is_some_and(|it| !it.is_podman);
+            is_hung = has_containerd && site.local.hangs_at("/version", VERSION_TIMEOUT).await;
+            record(&inventories, |health| health.is_runtime_hung = is_hung).await;
+        }
+    };
+    let probe_disk = async {
+        loop {
+            sleep(DISK_INTERVAL).await;
+            let directory = data_directory(health);
+            let is_full = !directory.is_empty() && site.host.is_full(&directory).await;
+            record(&inventories, |health| health.is_disk_full = is_full).await;
+        }
+    };
+    tokio::join!(probe_engine, probe_runtime, probe_disk);
+}
+
+fn data_directory(health: &Mutex<EngineHealth>) -> String {
+    health.lock().data_directory.clone()
+}
+
+async fn record(inventories: &Inventories, change: impl FnOnce(&mut EngineHealth)) {
+    let (earlier, fault) = {
+        let health = &mut *inventories.health.lock();
+        let earlier = health.fault();
+        change(health);
+        (earlier, health.fault())
+    };
+    if earlier != fault {
+        match fault {
+            Some(fault) => tracing::warn!("this node {fault}"),
+            None => tracing::info!("the Docker engine works again"),
+        }
+        // This ends the requests that hang, one of which can hold the lock of the inventory.
+        inventories.site.local.set_fault(fault);
+        let _ = inventories.amend(|_| {}).await;
+    }
+}

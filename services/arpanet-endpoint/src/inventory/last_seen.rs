@@ -1,0 +1,65 @@
+//! The list entries of this node's containers, for the time in which its engine does not respond. Those containers can still serve.
+//!
+//! A summary is not enough: Compose replaces a container that lacks its networks, and a proxy needs its labels.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::Inventories;
+use crate::docker::Container;
+use crate::transport::{Engine, peer_requests};
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+peer_requests! {
+    /// Returns the containers as the node's engine has last listed them.
+    GET "last-seen" since KEEPERS: ListLastSeen() -> Vec<Value>;
+}
+
+/// The entries by their ids. As texts, they need much less memory.
+#[derive(Debug, Default)]
+pub(super) struct LastSeen(BTreeMap<String, Box<str>>);
+
+impl LastSeen {
+    /// Replaces the containers that a list has requested by those that it has returned.
+    pub(super) fn update(&mut self, was_requested: impl Fn(&String) -> bool, list: &[Container]) {
+        self.0.retain(|id, _| !was_requested(id));
+        let entry = |listed: &Container| (listed.id().to_owned(), listed.json.to_string().into());
+        self.0.extend(list.iter().map(entry));
+    }
+}
+
+impl Inventories {
+    /// Whether this node's engine had a container when it was last asked for that. The inventory also keeps one that will be restored.
+    pub(crate) fn lists(&self, id: &str) -> bool {
+        self.last_seen.lock().0.contains_key(id)
+    }
+
+    /// Makes [`lists`](Self::lists) false for a container that this node has just removed.
+    pub(crate) fn note_removal(&self, id: &str) {
+        self.last_seen.lock().0.remove(id);
+    }
+
+    /// Returns the ids of all containers for which [`lists`](Self::lists) is true.
+    pub(crate) fn listed_ids(&self) -> BTreeSet<String> {
+        self.last_seen.lock().0.keys().cloned().collect()
+    }
+
+    /// Handles [`ListLastSeen`].
+    pub(crate) fn last_seen(&self) -> Vec<Value> {
+        let entries = self.last_seen.lock();
+        let parsed = entries.0.values().map(|text| serde_json::from_str(text));
+        parsed.flatten().collect()
+    }
+}
+
+/// Sends [`ListLastSeen`]. The list is empty if the agent does not respond either, or has restarted meanwhile.
+pub(crate) async fn request(engine: &Engine) -> Vec<Container> {
+    match timeout(TIMEOUT, engine.ask(ListLastSeen::with())).await {
+        Ok(Ok(list)) => list.into_iter().map(Container::new).collect(),
+        _ => Vec::new(),
+    }
+}

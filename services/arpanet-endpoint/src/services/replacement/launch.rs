@@ -1,0 +1,95 @@
+//! Starts a container of a replacement, and waits until it is ready. Its own node does that, so that its distance costs one round trip.
+
+use std::collections::BTreeSet;
+
+use arpanet_core::{AppAddr, NodeAddr};
+use serde::{Deserialize, Serialize};
+
+use super::readiness::Verify;
+use super::sockets::ListListeners;
+use crate::error::{Fault, Optional, Result};
+use crate::inventory::Inventories;
+use crate::model::{Member, Order, Place};
+use crate::services::addresses;
+use crate::services::start::Inspected;
+use crate::transport::{Engine, Site, peer_requests};
+
+/// The error is the end of a sentence about the container.
+pub(super) type Verdict = Result<(), String>;
+
+peer_requests! {
+    /// Starts a container of the receiver unless it runs, and replies when it has its traffic.
+    POST "replacement/launch" since KEEPERS: Launch(; plan: LaunchPlan) -> Result<Verdict>;
+}
+
+/// What the other containers of a service mean for the launch of one.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct LaunchPlan {
+    container: String,
+    /// The addresses by which clients can know its replica.
+    former: Vec<AppAddr>,
+    needs_start: bool,
+    /// After one replica has started on the data, no failure of another one can bring the predecessors back.
+    ignores_failed_start: bool,
+    needs_verdict: bool,
+    /// The node and the id of a container that runs the previous version.
+    earlier: Option<(NodeAddr, String)>,
+}
+
+impl LaunchPlan {
+    pub(super) fn new(site: &Site, member: &Member, members: &[Member]) -> Self {
+        let is_latest = !members.iter().any(|other| other.succeeds(member));
+        let is_on_data = is_latest && member.generation.order == Order::DeployOnData;
+        let has_used_data =
+            |other: &Member| other.generation == member.generation && other.has_started;
+        let serving = members
+            .iter()
+            .filter(|other| other.place == Place::Current && other.is_running);
+        let earlier = serving.filter(|other| other.generation.number < member.generation.number);
+        let earlier = earlier.max_by_key(|other| (!other.is_lost, other.replica == member.replica));
+        let is_failover = is_latest && member.generation.order == Order::Failover;
+        Self {
+            container: member.id.clone(),
+            former: addresses::of_replica(site, member, members),
+            needs_start: !member.is_running,
+            ignores_failed_start: is_on_data && members.iter().any(has_used_data),
+            needs_verdict: !is_on_data && !is_failover,
+            earlier: earlier.map(|other| (other.node, other.id.clone())),
+        }
+    }
+
+    /// Sends [`Launch`]. For a node of an earlier release, this node takes the steps.
+    pub(super) async fn send(self, inventories: &Inventories, engine: &Engine) -> Result<Verdict> {
+        match engine
+            .ask(Launch::with(&self))
+            .await
+            .unless(Fault::Unsupported)?
+        {
+            Some(result) => result,
+            None => self.apply(inventories, engine).await,
+        }
+    }
+
+    /// Handles [`Launch`].
+    pub(crate) async fn apply(self, inventories: &Inventories, engine: &Engine) -> Result<Verdict> {
+        if self.needs_start {
+            let inspected = engine.inspect(&self.container).await?;
+            let stopped = Inspected::new(inventories, engine, &inspected);
+            if let Err(error) = stopped.try_start(&self.former).await?
+                && !self.ignores_failed_start
+            {
+                return Ok(Err(format!("could not start: {error}")));
+            }
+        }
+        if !self.needs_verdict {
+            return Ok(Ok(()));
+        }
+        let mut ports = BTreeSet::new();
+        if let Some((node, id)) = &self.earlier
+            && let Some(host) = inventories.site.nodes().engine(*node)
+        {
+            ports = host.ask(ListListeners::with(id)).await.unwrap_or_default();
+        }
+        (engine.ask(Verify::with(self.container, ports, self.former))).await
+    }
+}

@@ -1,0 +1,235 @@
+//! The requests that engines get for a job do not grow with the cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use arpanet_core::watch::Change;
+use arpanet_testkit::engine::IMAGE;
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::client::Service;
+use crate::cluster::{SimulatedCluster, wait};
+
+fn web(version: &str) -> [Service; 1] {
+    let mut service = Service::stateless("web", 6).restarting();
+    service.is_recreated_at_once = true;
+    [service
+        .label("arpanet.ingress", "8080:80")
+        .label("version", version)]
+}
+
+/// Starts hosts with six replicas, and `others` further containers on each.
+async fn populate(hosts: usize, others: usize) -> SimulatedCluster {
+    let cluster = SimulatedCluster::with_hosts(hosts).await;
+    for host in (0..hosts).filter(|_| others > 0) {
+        // The endpoint would need minutes for thousands of containers, so the engines get copies of one.
+        let mut idle = Service::stateless("idle", 1).restarting().on(host).body;
+        let id = cluster
+            .docker(host)
+            .create(&format!("idle-{host}"), &idle)
+            .await
+            .unwrap();
+        let engine = cluster.engine(host);
+        idle["Labels"] = engine.inspect(&id).await.unwrap()["Config"]["Labels"].take();
+        idle["Labels"]
+            .as_object_mut()
+            .unwrap()
+            .remove("arpanet.node");
+        cluster.docker(host).remove(&id, "").await.unwrap();
+        for number in 0..others {
+            let key = &mut idle["Labels"]["arpanet.placement.id"];
+            let text = key.as_str().unwrap();
+            *key = format!("{}{number:02}", &text[..text.len() - 2]).into();
+            let id = engine
+                .create(&format!("idle-{host}-{number}"), &idle)
+                .await
+                .unwrap();
+            engine.act("start", &id).await.unwrap();
+        }
+    }
+    cluster.settle().await;
+    cluster.docker(0).up(&web("1")).await.unwrap();
+    wait(60).await;
+    cluster
+}
+
+/// Returns the requests that all engines get during a job, by their kinds. The probes of an engine's own node do not count.
+async fn requests(
+    cluster: &SimulatedCluster,
+    job: impl Future<Output = ()>,
+) -> BTreeMap<String, usize> {
+    let take = || {
+        (cluster.hosts.iter()).flat_map(|host| std::mem::take(&mut host.engine.state().requests))
+    };
+    take().for_each(drop);
+    job.await;
+    let mut counts = BTreeMap::new();
+    for line in take().filter(|line| !["GET /_ping", "GET /version"].contains(&line.as_str())) {
+        let mut parts = Vec::from_iter(line.split('/'));
+        if parts.len() > 3 || line.starts_with("DELETE") {
+            parts[2] = "ID";
+        }
+        *counts.entry(parts.join("/")).or_default() += 1;
+    }
+    counts
+}
+
+async fn deploy(cluster: &SimulatedCluster, version: &str) {
+    let docker = cluster.docker(0);
+    let image = docker
+        .send(&format!("GET /images/{IMAGE}/json"))
+        .await
+        .unwrap();
+    let services = web(version)
+        .map(|service| service.label("com.docker.compose.image", image["Id"].as_str().unwrap()));
+    docker.up(&services).await.unwrap();
+}
+
+async fn exec(cluster: &SimulatedCluster) {
+    let docker = cluster.docker(0);
+    let container = docker.inspect("shop-web-6").await.unwrap();
+    let line = format!(
+        "POST /containers/{}/exec",
+        container["Name"].as_str().unwrap().trim_start_matches('/')
+    );
+    let id = docker
+        .send_with(&line, &json!({"AttachStdin": true}))
+        .await
+        .unwrap()["Id"]
+        .clone();
+    for line in ["POST /exec/ID/start", "GET /exec/ID/json"] {
+        docker
+            .send(&line.replace("ID", id.as_str().unwrap()))
+            .await
+            .unwrap();
+    }
+}
+
+async fn measure(hosts: usize, others: usize) -> [BTreeMap<String, usize>; 2] {
+    let cluster = populate(hosts, others).await;
+    let deploy = async {
+        deploy(&cluster, "2").await;
+        wait(10).await;
+    };
+    [
+        requests(&cluster, deploy).await,
+        requests(&cluster, exec(&cluster)).await,
+    ]
+}
+
+fn sum(counts: &BTreeMap<String, usize>) -> usize {
+    counts.values().sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deploy_and_a_command_cost_as_much_on_twelve_hosts_as_on_three() {
+    let ([small, small_exec], [large, large_exec]) = (measure(3, 2).await, measure(12, 2).await);
+    assert!(
+        sum(&large) <= 300 && sum(&large) * 10 <= sum(&small) * 12,
+        "{small:#?} {large:#?}"
+    );
+    assert_eq!(small_exec, large_exec);
+    assert!(sum(&large_exec) <= 6, "{large_exec:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_cluster_with_failover_sends_no_requests() {
+    let cluster = populate(4, 2).await;
+    cluster.enable_failover().await;
+    wait(120).await;
+    assert_eq!(cluster.node(0).applications().protected.len(), 14);
+    assert_eq!(requests(&cluster, wait(600)).await, BTreeMap::new());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_abandoned_deploy_does_not_poll() {
+    let cluster = populate(3, 0).await;
+    let (docker, [service]) = (cluster.docker(0), web("2"));
+    let old = docker.inspect("shop-web-1").await.unwrap();
+    let name = format!("{:.12}_shop-web-1", old["Id"].as_str().unwrap());
+    let id = docker.create(&name, &service.container(1)).await.unwrap();
+    docker.act("rename?name=shop-web-1", &id).await.unwrap();
+    wait(180).await;
+    assert!(cluster.status(0).await.contains("is stuck"));
+    assert_eq!(requests(&cluster, wait(600)).await, BTreeMap::new());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_distant_host_delays_a_deploy_by_at_most_70_round_trips() {
+    const ROUND_TRIP: Duration = Duration::from_millis(100);
+    let cluster = populate(3, 0).await;
+    let mut times = Vec::new();
+    for version in ["2", "3"] {
+        let started = Instant::now();
+        deploy(&cluster, version).await;
+        times.push(started.elapsed());
+        for near in &cluster.hosts[..2] {
+            (cluster.world).set_delay_between(
+                near.address,
+                cluster.hosts[2].address,
+                ROUND_TRIP / 2,
+            );
+        }
+        wait(60).await;
+    }
+    let round_trips = (times[1] - times[0]).div_duration_f64(ROUND_TRIP);
+    assert!(round_trips <= 70.0, "{round_trips} {times:?}");
+}
+
+/// Prints the requests to engines, the size of their responses, and that of the records which each node receives.
+async fn print_costs(cluster: &SimulatedCluster, title: &str, job: impl Future<Output = ()>) {
+    let responses = || {
+        (cluster
+            .hosts
+            .iter()
+            .map(|host| host.engine.state().response_bytes))
+        .sum::<usize>()
+    };
+    let mut records = cluster.node(0).discovery().watch_records("").await.unwrap();
+    let (before, mut record_bytes) = (responses(), 0);
+    let count_records = async {
+        while let Some(change) = records.next().await {
+            if let Change::Upsert(_, record) = change {
+                record_bytes += record.value.len();
+            }
+        }
+    };
+    let counts = tokio::select! {
+        counts = requests(cluster, job) => counts,
+        () = count_records => panic!("discovery has stopped"),
+    };
+    let (count, responses, records) = (
+        sum(&counts),
+        (responses() - before) / 1000,
+        record_bytes / 1000,
+    );
+    println!(
+        "{} nodes, {title}: {count} requests, {responses} kB of responses, {records} kB of records",
+        cluster.hosts.len()
+    );
+    assert!(count <= 6 * 50 + 2 * cluster.hosts.len(), "{counts:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "needs minutes; `just bench-scale` runs it for docs/scale.md"]
+async fn costs_with_up_to_100_nodes_and_3000_containers() {
+    for (hosts, others) in [(3, 10), (12, 25), (100, 30)] {
+        let cluster = populate(hosts, others).await;
+        let deploy = async {
+            deploy(&cluster, "2").await;
+            wait(10).await;
+        };
+        print_costs(&cluster, "deploy", deploy).await;
+        print_costs(&cluster, "exec", exec(&cluster)).await;
+        let list = async { drop(cluster.docker(0).list(json!({})).await) };
+        print_costs(&cluster, "ps", list).await;
+        cluster.enable_failover().await;
+        wait(180).await;
+        assert_eq!(
+            cluster.node(0).applications().protected.len(),
+            hosts * others + 6
+        );
+        print_costs(&cluster, "idle minute with failover", wait(60)).await;
+    }
+}

@@ -1,0 +1,67 @@
+//! The states of an engine between healthy and off.
+
+use std::time::Duration;
+
+use hyper::Method;
+use tokio::time::sleep;
+
+use super::{EngineState, FakeEngine};
+
+/// What is wrong with an engine. Its containers keep running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ailment {
+    /// It accepts connections, and handles their requests only after its recovery.
+    Frozen,
+    /// The same for the requests that need containerd.
+    RuntimeHung,
+    /// It handles each request after this time, except for pings.
+    Slow(Duration),
+    /// It creates no container.
+    DiskFull,
+    /// The same, although its disk has room.
+    BrokenStorage,
+}
+
+impl FakeEngine {
+    /// Returns when the engine handles a request.
+    pub(super) async fn delay(&self, method: &Method, path: &str) {
+        let needs_runtime = match path.rsplit('/').next() {
+            Some("version" | "info" | "start" | "stop" | "kill" | "restart") => true,
+            _ => method == Method::DELETE,
+        };
+        let mut changes = self.state().ailment.subscribe();
+        let works = |ailment: &Option<Ailment>| match ailment {
+            Some(Ailment::Frozen) => false,
+            Some(Ailment::RuntimeHung) => !needs_runtime,
+            _ => true,
+        };
+        let ailment = *changes.wait_for(works).await.unwrap();
+        if let Some(Ailment::Slow(time)) = ailment.filter(|_| !path.ends_with("/_ping")) {
+            sleep(time).await;
+        }
+    }
+}
+
+impl EngineState {
+    /// Sets the ailment of the engine, or lets it recover.
+    pub fn set_ailment(&mut self, ailment: Option<Ailment>) {
+        self.ailment.send_replace(ailment);
+    }
+
+    /// Returns the ailment of the engine.
+    #[must_use]
+    pub fn ailment(&self) -> Option<Ailment> {
+        *self.ailment.borrow()
+    }
+
+    /// Stops the engine of a host that stays on. With `live_restore`, its containers keep running. [`power_on`](Self::power_on) starts it again.
+    pub fn stop(&mut self, live_restore: bool) {
+        self.power.cancel();
+        (self.events, self.subscribers) = (Vec::new(), Vec::new());
+        let running = self.containers.values_mut().filter(|it| it.is_running());
+        running.filter(|_| !live_restore).for_each(|it| it.end(143));
+        if let Some(observer) = &mut self.observer {
+            observer(&self.containers);
+        }
+    }
+}

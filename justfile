@@ -153,10 +153,11 @@ simulate-1000:
 lab-30:
     ARPANET_LIVE=root cargo test -p arpanet-cli --test lab thirty_hosts -- --ignored --nocapture
 
-# Simulates clusters of up to 5,000 nodes, and measures DNS with a large catalog. Needs 13 GB of memory.
+# Simulates clusters of up to 5,000 nodes, measures DNS with a large catalog, and counts the costs of the endpoint. Needs 13 GB of memory.
 bench-scale:
     cargo bench -p arpanet-gossip --bench scale
     cargo bench -p arpanet-dns
+    cargo test -p arpanet-endpoint --test simulated costs_with -- --ignored --nocapture
 
 # Compares arpanet2 with Docker Swarm on the same engines, and the Docker API on the overlay with a socket. Needs root and Docker.
 bench-docker ROUNDS="10":

@@ -84,7 +84,7 @@ impl System for Arpanet2 {
     }
 
     fn remove_cluster(&self) -> Outcome<()> {
-        let mut hosts = (1..=HOST_COUNT).rev();
+        let mut hosts = self.hosts.numbers().rev();
         hosts.try_for_each(|host| self.hosts.arpanet2(host, "reset --yes").map(drop))
     }
 

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -27,6 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 #[derive(Debug)]
 pub(crate) struct LabHosts {
     pub(crate) lab: Lab,
+    pub(crate) count: u8,
+    /// The directory with the logs of each host.
+    pub(crate) directory: PathBuf,
     /// The program `arpanet2`.
     pub(crate) arpanet2: PathBuf,
     pub(crate) runtime: Handle,
@@ -38,6 +42,10 @@ impl LabHosts {
     /// Returns the underlay address of a host.
     pub(crate) const fn ip(host: u8) -> Ipv4Addr {
         Ipv4Addr::new(192, 168, 8, 119 + host)
+    }
+
+    pub(crate) const fn numbers(&self) -> RangeInclusive<u8> {
+        1..=self.count
     }
 
     /// Runs a command, and returns its output.
@@ -74,7 +82,8 @@ impl LabHosts {
 
     /// Runs a script on each host.
     pub(crate) fn shell_on_all(&self, script: &str) -> Outcome<()> {
-        (1..=HOST_COUNT).try_for_each(|host| self.shell(host, script).map(drop))
+        self.numbers()
+            .try_for_each(|host| self.shell(host, script).map(drop))
     }
 
     /// Returns the first line of `PROGRAM --version`, without a prefix.
@@ -200,6 +209,20 @@ fn command_line(process: &Path) -> String {
     let (program, args) = line.split_once(' ').unwrap_or_default();
     let name = program.rsplit('/').next().unwrap_or_default();
     format!("{name} {args}")
+}
+
+/// Returns the processor time of a process and of the programs that it has run, given its directory in `/proc`.
+pub(crate) fn processor_seconds(process: &Path) -> Outcome<f64> {
+    const TICKS_PER_SECOND: f64 = 100.0;
+    let status = fs::read_to_string(process.join("stat"))?;
+    let (_, fields) = status.rsplit_once(')').unwrap_or_default();
+    // `utime`, `stime`, `cutime` and `cstime`; see proc_pid_stat(5).
+    let ticks = fields
+        .split_whitespace()
+        .skip(11)
+        .take(4)
+        .map(str::parse::<f64>);
+    Ok(ticks.sum::<Result<f64, _>>()? / TICKS_PER_SECOND)
 }
 
 /// Repeats an action until it succeeds. Returns its last error after the time limit.

@@ -162,6 +162,12 @@ impl Labs {
             .await
     }
 
+    /// Starts this number of hosts with Docker engines.
+    pub(crate) async fn start_docker_lab(&mut self, count: u8) -> Result<Arc<LabHosts>> {
+        self.start_hosts(find_arpanet2()?, count, Some(docker()))
+            .await
+    }
+
     /// Starts hosts whose Docker engines have the containerd image store.
     pub(crate) async fn start_containerd_lab(&mut self) -> Result<Arc<LabHosts>> {
         let docker = docker().with_containerd_image_store();
@@ -194,7 +200,7 @@ impl Labs {
         let (process, number) = (std::process::id(), self.configs.len());
         let directory = format!("/run/arpanet2-bench-{process}-{number}");
         let config = LabConfig::new(
-            directory,
+            &directory,
             HostSupervisorCommand::new(&arpanet2, ["host-supervisor"]),
         );
         let (has_docker, variant) = (docker.is_some(), docker.unwrap_or_default());
@@ -203,6 +209,8 @@ impl Labs {
         self.configs.push(config.clone());
         let hosts = Arc::new(LabHosts {
             lab: Lab::up(config, count).await?,
+            count,
+            directory: directory.into(),
             arpanet2,
             runtime: Handle::current(),
             has_docker,

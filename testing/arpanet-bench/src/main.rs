@@ -38,7 +38,7 @@ use arpanet_core::{Error, ErrorKind, Result};
 use clap::{Parser, Subcommand, ValueEnum};
 
 use self::benchmark::Benchmark;
-use self::endpoint::{EndpointBenchmark, Part};
+use self::endpoint::{EndpointBenchmark, Part, growth};
 use self::labs::{Labs, with_labs};
 use self::metric::Metric;
 use self::output::{print_error, print_result, spinner};
@@ -149,12 +149,19 @@ async fn measure_endpoint(labs: &mut Labs, args: &Args) -> Result<String> {
     };
     let mut benchmark = EndpointBenchmark {
         packages,
-        parts: selected_or_up_to(&args.parts, Part::Containers),
+        parts: selected_or_up_to(&args.parts, Part::Growth),
         machine: Machine::detect(),
         rounds: args.rounds,
         progress: spinner("starting hosts"),
         rows: Vec::new(),
+        last_rows: Vec::new(),
     };
+    if benchmark.parts.contains(&Part::Growth) {
+        let [small, large] = growth::SIZES;
+        let small = measure_growth(labs, &benchmark, small).await?;
+        benchmark.last_rows =
+            growth::rows(&[small, measure_growth(labs, &benchmark, large).await?]);
+    }
     if benchmark.parts.contains(&Part::Images) {
         let hosts = labs.start_containerd_lab().await?;
         let measure = move || benchmark.measure_containerd_store(&hosts);
@@ -163,6 +170,24 @@ async fn measure_endpoint(labs: &mut Labs, args: &Args) -> Result<String> {
     }
     let hosts = labs.start_lab(true).await?;
     Ok(tokio::task::spawn_blocking(move || benchmark.measure(&hosts)).await??)
+}
+
+async fn measure_growth(
+    labs: &mut Labs,
+    benchmark: &EndpointBenchmark,
+    (count, containers): (u8, usize),
+) -> Result<growth::Costs> {
+    benchmark
+        .progress
+        .set_message(format!("counting the costs on {count} hosts"));
+    let (hosts, packages) = (
+        labs.start_docker_lab(count).await?,
+        benchmark.packages.clone(),
+    );
+    let costs = tokio::task::spawn_blocking(move || growth::measure(&hosts, &packages, containers));
+    let costs = costs.await??;
+    labs.remove().await?;
+    Ok(costs)
 }
 
 async fn measure_ingress(labs: &mut Labs, rounds: u16) -> Result<String> {

@@ -4,6 +4,7 @@ mod application;
 mod containers;
 mod deploy;
 mod failover;
+pub(crate) mod growth;
 mod http;
 mod images;
 mod load;
@@ -37,6 +38,7 @@ pub(crate) enum Part {
     Failover,
     Moves,
     Containers,
+    Growth,
 }
 
 /// The measurements, and their results so far.
@@ -48,6 +50,8 @@ pub(crate) struct EndpointBenchmark {
     pub(crate) rounds: u16,
     pub(crate) progress: ProgressBar,
     pub(crate) rows: Vec<Row>,
+    /// The rows that end the table.
+    pub(crate) last_rows: Vec<Row>,
 }
 
 impl EndpointBenchmark {
@@ -73,7 +77,7 @@ impl EndpointBenchmark {
         let swarm = Swarm {
             hosts: Arc::clone(hosts),
         };
-        join_all(&swarm)?;
+        join_all(hosts, &swarm)?;
         if start(Part::Application, "starting the application") {
             self.rows.extend(application::measure(&swarm, rounds)?);
         }
@@ -93,6 +97,7 @@ impl EndpointBenchmark {
             self.rows.extend(containers::measure(hosts, rounds)?);
         }
 
+        self.rows.append(&mut self.last_rows);
         Ok(format!(
             "{}\nVersions: arpanet2 {}, Docker {}, Compose {}.\n",
             format_table("endpoint", &self.rows, &self.machine, rounds),
@@ -103,9 +108,12 @@ impl EndpointBenchmark {
     }
 }
 
-fn join_all(system: &dyn System) -> Outcome<()> {
+fn join_all(hosts: &LabHosts, system: &dyn System) -> Outcome<()> {
     system.create_cluster()?;
-    (2..=HOST_COUNT).try_for_each(|host| system.join(host))
+    hosts
+        .numbers()
+        .skip(1)
+        .try_for_each(|host| system.join(host))
 }
 
 /// Creates a cluster on the hosts, and gives the first one the plugins of the Docker client.
@@ -115,7 +123,7 @@ fn create_cluster(hosts: &Arc<LabHosts>, packages: &Path) -> Outcome<Arpanet2> {
         kind: SystemKind::Arpanet2,
         backend: PathBuf::new(),
     };
-    join_all(&cluster)?;
+    join_all(hosts, &cluster)?;
     let plugins = packages.join("usr/libexec/docker/cli-plugins");
     let script = format!(
         "mkdir /run/client && ln -s '{}' /run/client",

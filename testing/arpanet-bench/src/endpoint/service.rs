@@ -83,7 +83,12 @@ pub(super) fn with_apply<T>(
 ) -> Outcome<T> {
     apply(hosts, "old")?;
     let result = through_ingress(hosts, measure)?;
-    call_agent(hosts, "DELETE /v1/deployments/deploy/web", "").map(|_| result)
+    remove(hosts).map(|_| result)
+}
+
+/// Removes the service of [`apply`].
+pub(super) fn remove(hosts: &LabHosts) -> Outcome<String> {
+    call_agent(hosts, "DELETE /v1/deployments/deploy/web", "")
 }
 
 fn through_ingress<T>(

@@ -195,9 +195,10 @@ async fn apply(
         }
     };
     if plan.is_announced {
+        // Its protection has announced it, unless that has failed.
+        let is_known = services.site.nodes().container(created.id()).is_some();
         match survey.request.volumes().is_empty() {
-            // Its protection has announced it, unless that has failed.
-            true if plan.is_kept && services.site.nodes().container(created.id()).is_some() => {}
+            true if plan.is_kept && is_known && !target.hangs() => {}
             true => target.announce_container(created.id()).await?,
             false => target.announce(&[created.id()]).await?,
         }

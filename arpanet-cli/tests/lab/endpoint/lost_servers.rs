@@ -100,9 +100,16 @@ fn the_address_of_a_container_outlasts_its_restart_and_a_power_cut() {
     lab.cut("node3");
     lab.power_off("node3");
     let opened = opened.map(|(name, (stream, address, _))| (name, stream, address));
+    // A real host cannot boot before the others have noticed its failure.
+    let client = lab.container_namespace("node1", "client");
+    let attempt = || {
+        connect(&client, &format!("{ip}:80"))
+            .map(drop)
+            .map_err(|error| error.kind())
+    };
+    wait_for_eq(Err(ErrorKind::ConnectionRefused), attempt);
     lab.heal();
     lab.start_with_agent("node3");
-    let client = lab.container_namespace("node1", "client");
     for (name, stream, address) in opened {
         wait_for_reset(&stream);
         wait_for_success(|| lab.try_docker("node3", &format!("exec {name} true")));

@@ -70,7 +70,7 @@ fn a_full_disk_and_a_lossy_link_are_reported() {
         cluster.run("node1", "early", "-l arpanet.node=!node1"),
         "node2"
     );
-    cluster.wait_for_problem("node3 (0.3) has a full disk");
+    cluster.wait_for_problem("node3 (0.14) has a full disk");
     cluster.run("node1", "late", "-l arpanet.node=!node1");
     let reason = "docker inspect -f '{{index .Config.Labels \"arpanet.placement\"}}' late";
     assert_contains(&cluster.sh("node1", reason), &["node3 has a full disk"]);

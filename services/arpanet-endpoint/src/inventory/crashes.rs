@@ -32,7 +32,8 @@ impl Crashes {
     pub(super) fn apply(&mut self, event: &Value, is_stop: bool) {
         let (id, action) = (event["Actor"]["ID"].text(), event["Action"].text());
         if action == "destroy" {
-            return drop(self.0.remove(id));
+            self.0.remove(id);
+            return;
         }
         let runs = self.0.entry(id.to_owned()).or_default();
         match action {

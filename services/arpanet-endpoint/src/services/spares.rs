@@ -280,12 +280,12 @@ impl Duty for Spares {
                 Some(Place::Temporary) => since.elapsed() >= CHECK_INTERVAL,
                 Some(_) => false,
             };
-            if can_end || missing.contains(&key) {
-                if let Err(error) = maintain(inventories, &key, since.elapsed()).await {
-                    tracing::debug!(fault = ?error.fault, key, "could not check a protected container");
-                    inventories.touched.lock().spares.insert(key.clone());
-                    pause = RETRY_INTERVAL;
-                }
+            if (can_end || missing.contains(&key))
+                && let Err(error) = maintain(inventories, &key, since.elapsed()).await
+            {
+                tracing::debug!(fault = ?error.fault, key, "could not check a protected container");
+                inventories.touched.lock().spares.insert(key.clone());
+                pause = RETRY_INTERVAL;
             }
             self.since.insert(key, since);
         }

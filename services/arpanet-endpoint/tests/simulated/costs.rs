@@ -178,6 +178,10 @@ async fn a_distant_host_delays_a_deploy_by_at_most_70_round_trips() {
 }
 
 /// Prints the requests to engines, the size of their responses, and that of the records which each node receives.
+#[expect(
+    clippy::print_stdout,
+    reason = "the figures are the result of this benchmark"
+)]
 async fn print_costs(cluster: &SimulatedCluster, title: &str, job: impl Future<Output = ()>) {
     let responses = || {
         (cluster

@@ -75,6 +75,10 @@ async fn call(
     if !request.query.is_true("link") && compose::skip_end(api, reference, action).await {
         return Ok(response::done());
     }
+    // After an error that precedes the body, the connection closes, and the client would only see a broken pipe.
+    if ["exec", "update"].contains(&action) {
+        request.try_clone(uploads::MAX_BYTES).await;
+    }
     let (site, inventories) = (&api.services.site, &api.services.inventories);
     let inspection = match action {
         "json" => Parameters::of(&request),

@@ -1,4 +1,4 @@
-//! The requests that engines get for a job do not grow with the cluster.
+//! Bounds for the requests that engines get for a job, and for its round trips.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -216,7 +216,7 @@ async fn print_costs(cluster: &SimulatedCluster, title: &str, job: impl Future<O
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "needs minutes; `just bench-scale` runs it for docs/scale.md"]
+#[ignore = "needs minutes: just bench-scale"]
 async fn costs_with_up_to_100_nodes_and_3000_containers() {
     for (hosts, others) in [(3, 10), (12, 25), (100, 30)] {
         let cluster = populate(hosts, others).await;

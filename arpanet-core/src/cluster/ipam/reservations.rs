@@ -176,7 +176,11 @@ impl Cluster {
     pub async fn release(&self, addr: AppAddr) -> Result<()> {
         let node = &self.node;
         let _guard = node.address_change_lock.lock().await;
-        node.view().restarts.note_release(addr);
+        // The link of a container that has ended is gone, although its runtime has not reported that yet.
+        let attached = node.overlay.attached().await.unwrap_or_default();
+        if attached.iter().all(|(_, it)| it.ip(node.addr) != addr.ip()) {
+            node.view().restarts.note_release(addr);
+        }
         node.release_address(addr).await
     }
 

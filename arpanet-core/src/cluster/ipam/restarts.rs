@@ -49,7 +49,16 @@ impl Restarts {
             run.earlier.truncate(MAX_EARLIER_ADDRESSES);
         }
         let addresses = effective_addresses(&container.spec).into_iter();
-        run.addresses = addresses.map(|(addr, _)| addr).collect();
+        let known = std::mem::replace(
+            &mut run.addresses,
+            addresses.map(|(addr, _)| addr).collect(),
+        );
+        // A container with labels has got a released address without a reservation, and keeps it when it ends.
+        for addr in run.addresses.iter().filter(|addr| !known.contains(addr)) {
+            if self.released.remove(addr).is_some() {
+                self.chosen.remove(addr);
+            }
+        }
         run.earlier.retain(|addr| !run.addresses.contains(addr));
     }
 
@@ -115,11 +124,22 @@ impl NodeView {
             let has_address = !effective_addresses(&container.spec).is_empty();
             has_address && !restarts.chosen.contains(&addr)
         });
-        let is_kept_by_other = (self.containers.values())
-            .any(|other| other.name != *name && self.former_addresses(other).any(|it| it == addr));
+        let is_kept_by_other = self.containers.values().any(|other| {
+            let current = effective_addresses(&other.spec)
+                .into_iter()
+                .map(|(own, _)| own);
+            other.name != *name
+                && current
+                    .chain(self.former_addresses(other))
+                    .any(|it| it == addr)
+        });
+        let is_being_assigned = self.recently_assigned().any(|ip| ip == addr.ip());
         let is_claimed_by_other = (self.records.claims_in(addr.ip().into()))
             .any(|claim| claim.node != local_node || claim.container != *name);
-        let is_taken = is_kept_by_other || is_claimed_by_other || self.is_fixed_elsewhere(addr);
+        let is_taken = is_kept_by_other
+            || is_being_assigned
+            || is_claimed_by_other
+            || self.is_fixed_elsewhere(addr);
         (!can_be_fixed && !is_taken).then_some(addr)
     }
 }

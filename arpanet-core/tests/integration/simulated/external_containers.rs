@@ -291,6 +291,23 @@ async fn a_container_takes_over_its_reserved_address() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn does_not_reserve_a_released_address_that_a_container_has() {
+    for is_released_first in [true, false] {
+        let (world, nodes) = World::with_clusters(1).await;
+        let addr = nodes[0].reserve(net(), None).await.unwrap();
+        if is_released_first {
+            nodes[0].release(addr).await.unwrap();
+        }
+        world.start_external("0.1", &web_in("w1", addr)).unwrap();
+        world.settle().await;
+        if !is_released_first {
+            nodes[0].release(addr).await.unwrap();
+        }
+        assert_ne!(nodes[0].reserve(net(), None).await.unwrap(), addr);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn reserves_an_address_that_a_local_container_has() {
     let (world, nodes) = World::with_clusters(2).await;
     let addr: AppAddr = "10.1.0.5/16".parse().unwrap();

@@ -74,6 +74,10 @@ impl HostIngress {
             let build = || host_table::table(node, plan, &self.used, &self.bridges);
             let table = self.table_cache.get(inputs, build);
             let is_current = self.table.take().as_ref() == Some(&table);
+            if verify {
+                // A flow gets its timeout only with its first packet, so this precedes the table that admits it.
+                super::udp_timeout::install(host);
+            }
             if !is_current || (verify && !table.is_installed(host)?) {
                 table.update(host)?;
                 // Flows can have started while the table was missing.
@@ -84,7 +88,6 @@ impl HostIngress {
                 // Lets 127.0.0.1 be a client. The router forwards no other packets with that address.
                 host.set_sysctl(&format!("net.ipv4.conf.{HOST_LINK}.route_localnet"), "1")?;
                 Variant::Nftables.set_rules(host, true)?;
-                super::udp_timeout::install(host);
             }
             Variant::Legacy.set_rules(host, true)?;
             self.move_flows(host, plan)?;

@@ -4,7 +4,7 @@
 //! *probe*: a forged segment, which its kernel acknowledges. A server that still has the connection ignores that acknowledgement.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -18,9 +18,9 @@ use arpanet_netlink::{Namespace, established_connections};
 use futures_util::future::join_all;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::sync::{Mutex, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use crate::pinger::checksum;
+use crate::pinger::{Pinger, checksum};
 use crate::redirects::{TCP_ACK, TCP_SYN};
 use crate::router::Router;
 use crate::transport::RunningTransport;
@@ -30,6 +30,8 @@ const TABLE_NAME: &str = "arpanet2-lost";
 const FILTER_PRIORITY: i32 = 0;
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// The time that an agent gets for its restart.
+const RESTART_TIME: Duration = Duration::from_secs(10);
 /// The pauses between the probes after a change. The containers of a host that has returned start one after another.
 const PROBE_PAUSES: [u64; 8] = [1, 1, 2, 4, 8, 16, 32, 64];
 
@@ -201,11 +203,16 @@ pub(crate) async fn watch_nodes<S: RunningTransport>(transport: Weak<S>) {
     let Some(mut changes) = subscribe(&transport) else {
         return;
     };
+    let mut down_since = BTreeMap::new();
     while let Some(running) = transport.upgrade() {
         let (router, nodes) = (running.router(), running.router().lost.unreachable_nodes());
-        let pings = (nodes.iter()).map(|node| running.wait_reachable(*node, PING_TIMEOUT));
-        let results = nodes.iter().zip(join_all(pings).await);
-        let silent = results.filter_map(|(node, result)| result.is_err().then_some(*node));
+        down_since.retain(|node, _| nodes.contains(node));
+        let checks = nodes.iter().map(|node| {
+            let since = *down_since.entry(*node).or_insert_with(Instant::now);
+            is_silent(&*running, *node, since)
+        });
+        let results = nodes.iter().zip(join_all(checks).await);
+        let silent = results.filter_map(|(node, is_silent)| is_silent.then_some(*node));
         {
             let rules = &mut *router.lost.rules.lock().await;
             rules.silent = silent.collect();
@@ -220,6 +227,24 @@ pub(crate) async fn watch_nodes<S: RunningTransport>(transport: Weak<S>) {
         };
         let _ = timeout(pause, changes.changed()).await;
     }
+}
+
+/// A tunnel in the agent pauses while that restarts, and new connections should wait for it. The host itself still answers then.
+async fn is_silent<S: RunningTransport>(running: &S, node: NodeAddr, down_since: Instant) -> bool {
+    let can_be_restarting = async {
+        let peers = running.peers().await;
+        let endpoint = peers.iter().find(|peer| peer.node == node)?.endpoint;
+        let SocketAddr::V4(host) = endpoint.filter(|_| down_since.elapsed() < RESTART_TIME)? else {
+            return None;
+        };
+        let pinger = Pinger::new(running.router().host_net.namespace()).ok()?;
+        pinger.ping(*host.ip(), PING_TIMEOUT).await
+    };
+    let (reached, reply) = tokio::join!(
+        running.wait_reachable(node, PING_TIMEOUT),
+        can_be_restarting
+    );
+    reached.is_err() && reply.is_none()
 }
 
 /// Probes the connections to the addresses that have ended or returned, repeatedly after each change.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::Cluster;
 
 use crate::ingress::server::{Server, connect, echo};
-use crate::waiting::{wait_for, wait_for_eq, wait_for_success};
+use crate::waiting::{check_for, wait_for, wait_for_eq, wait_for_success};
 
 const SERVER: &str = "--network shop --restart always -l arpanet.node=!node1";
 
@@ -121,4 +121,26 @@ fn the_address_of_a_container_outlasts_its_restart_and_a_power_cut() {
         };
         wait_for("the server", greeting, |line| line.starts_with(name));
     }
+}
+
+#[arpanet_live::needs(docker)]
+#[test]
+fn new_connections_wait_for_an_agent_that_restarts() {
+    let cluster = start();
+    let (lab, host) = (&cluster.0, &cluster.run("node1", "cache", SERVER));
+    let client = lab.container_namespace("node1", "client");
+    let (_, address, _server) = open(&cluster, host, "cache");
+    let address = address.parse().unwrap();
+    let is_refused = || {
+        let attempt = || TcpStream::connect_timeout(&address, Duration::from_millis(200));
+        let result = client.run(attempt).unwrap();
+        result.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    };
+    lab.kill_agent(host);
+    let resolves = || {
+        lab.try_docker("node1", "exec client nslookup -type=a cache.")
+            .is_success()
+    };
+    wait_for_eq(false, resolves);
+    check_for(Duration::from_secs(2), || assert!(!is_refused()));
 }

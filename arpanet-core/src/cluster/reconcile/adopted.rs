@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use tokio::task::JoinSet;
 
-use super::{AppliedState, desired_state};
-use crate::cluster::{NodeInner, record};
+use super::writes::{Subject, Writes};
+use super::{AppliedState, ReconcileReport, desired_state};
+use crate::cluster::NodeInner;
 use crate::discovery::{Health, Instance, Selector};
 use crate::overlay::AttachAddr;
 use crate::task::JoinSetExt;
@@ -41,34 +42,42 @@ impl NodeInner {
     /// Publishes the claims and instances of attached containers again.
     ///
     /// Other nodes need the claims to route packets, and discovery removes instances that are not renewed.
-    pub(crate) async fn republish_adopted(&self, applied: &mut AppliedState) -> Result<()> {
+    pub(crate) async fn republish_adopted(
+        &self,
+        applied: &mut AppliedState,
+        report: &mut ReconcileReport,
+    ) {
         let attached = applied.adopted_attachments();
         if attached.is_empty() {
-            return Ok(());
+            return;
         }
         if !applied.adopted_instances_registered {
-            self.register_adopted_instances(applied, &attached).await?;
+            let result = self
+                .register_adopted_instances(applied, &attached, report)
+                .await;
+            report.add_result(result);
         }
         if !self.discovery.capabilities().records {
-            return Ok(());
+            return;
         }
+        let mut writes = Writes::default();
         for (_, addr) in attached {
             let AttachAddr::Application(addr) = addr else {
                 continue;
             };
             let claim = self.view().adopted_claim(self.addr, addr);
             if let Some(claim) = claim {
-                let key = record::claim_key(addr.ip(), &claim.container);
-                self.publish_claim(applied, &key, &claim).await?;
+                self.add_claim(&mut writes, (applied, report), &claim, Subject::Other);
             }
         }
-        Ok(())
+        self.write(writes, applied, report).await;
     }
 
     async fn register_adopted_instances(
         &self,
         applied: &mut AppliedState,
         attached: &Attachments,
+        report: &mut ReconcileReport,
     ) -> Result<()> {
         let mut watch = self.discovery.watch(Selector::All).await?;
         let instances = match watch.try_next() {
@@ -85,10 +94,12 @@ impl NodeInner {
             });
             return Ok(());
         }
+        let (mut writes, earlier_errors) = (Writes::default(), report.other_errors.len());
         for instance in adopted_instances(instances, self.addr, attached) {
-            self.register_instance(applied, instance).await?;
+            writes.register(applied, instance, Subject::Other);
         }
-        applied.adopted_instances_registered = true;
+        self.write(writes, applied, report).await;
+        applied.adopted_instances_registered = report.other_errors.len() == earlier_errors;
         Ok(())
     }
 }

@@ -1,13 +1,16 @@
 //! Reconciles the containers of this host: claims, attached addresses, DNS servers and registered instances.
 
 use std::collections::BTreeSet;
+use std::mem::take;
+
+use futures_util::future::join;
 
 use super::desired_state::DesiredContainer;
 use super::scope::ReconcileScope;
+use super::writes::{Subject, Writes};
 use super::{AppliedState, ReconcileReport};
 use crate::cluster::privileges::is_privileged;
-use crate::cluster::{ClusterEvent, NodeInner, record};
-use crate::discovery::Instance;
+use crate::cluster::{ClusterEvent, NodeInner};
 use crate::overlay::{AttachAddr, Attachment};
 use crate::runtime::ContainerState;
 use crate::{Claim, ContainerName, Result};
@@ -27,7 +30,7 @@ impl NodeInner {
         }
         let containers_known = self.runtime.is_none() || self.view().containers_known;
         if !containers_known {
-            report.add_result(self.republish_adopted(applied).await);
+            self.republish_adopted(applied, report).await;
         } else if !std::mem::replace(&mut applied.containers_were_known, true) {
             let names = self.view().containers.keys().cloned().collect();
             self.update_monitored_containers(applied, &names);
@@ -37,23 +40,7 @@ impl NodeInner {
         let scope = self.take_scope(applied);
         self.release_stale(applied, &scope, containers_known, report)
             .await;
-        for (key, claim) in &scope.reservations {
-            if let Err(error) = self.publish_claim(applied, key, claim).await {
-                report.reservation_errors.insert(claim.addr, error);
-            }
-        }
-        for container in &scope.desired {
-            if let Err(error) = self.apply_container(applied, container).await {
-                report
-                    .container_errors
-                    .insert(container.name.clone(), error);
-            }
-        }
-        if containers_known {
-            self.deregister_instances(applied, &scope.renamed_instances, report)
-                .await;
-        }
-        self.retract_claims(applied, &scope.replaced_claims, report)
+        self.apply_desired(applied, &scope, containers_known, report)
             .await;
         let refusals = self.view().take_refusal_events(self.addr);
         refusals.into_iter().for_each(|event| self.emit(event));
@@ -69,20 +56,68 @@ impl NodeInner {
         applied.containers_current = containers_known && report.is_ok();
     }
 
+    /// Claims and attaches addresses, and registers instances. What they replace is removed last.
+    async fn apply_desired(
+        &self,
+        applied: &mut AppliedState,
+        scope: &ReconcileScope,
+        containers_known: bool,
+        report: &mut ReconcileReport,
+    ) {
+        let mut additions = Writes::default();
+        for claim in scope.reservations.values() {
+            let subject = Subject::Reservation(claim.addr);
+            self.add_claim(&mut additions, (applied, report), claim, subject);
+        }
+        for claim in scope.desired.iter().flat_map(|it| it.claims.values()) {
+            let subject = Subject::Container(claim.container.clone());
+            self.add_claim(&mut additions, (applied, report), claim, subject);
+        }
+        // Another node can have claimed a new address first, and all nodes need its route before DNS returns it.
+        let has_new_address = !scope.desired.iter().all(|it| applied.is_attached(it));
+        if has_new_address {
+            self.write(take(&mut additions), applied, report).await;
+        }
+        for container in &scope.desired {
+            if applied.is_attached(container) || applied.has_published_claims(container) {
+                let result = self
+                    .apply_container(applied, container, &mut additions)
+                    .await;
+                let failure = result.err().map(|error| (container.name.clone(), error));
+                report.container_errors.extend(failure);
+            }
+        }
+        let renamed = scope.renamed_instances.iter().filter(|_| containers_known);
+        let removals = Writes::removing(renamed, &scope.replaced_claims);
+        let is_handover = !has_new_address && !additions.is_empty();
+        let writes = async {
+            let added = additions.send(&*self.discovery).await;
+            [added, removals.send(&*self.discovery).await]
+        };
+        // The public ports of a container that takes over need not wait for its names.
+        let ingress = async {
+            if is_handover {
+                self.reconcile_ingress(applied, report).await;
+            }
+        };
+        for outcomes in join(writes, ingress).await.0 {
+            outcomes.record(applied, report);
+        }
+    }
+
     async fn apply_registrations(
         &self,
         applied: &mut AppliedState,
         ids: BTreeSet<crate::InstanceId>,
         report: &mut ReconcileReport,
     ) {
+        let mut writes = Writes::default();
         for id in ids {
-            let instance = self.view().effective_registration(&id);
-            if let Some(instance) = instance
-                && let Err(error) = self.register_instance(applied, instance).await
-            {
-                report.registration_errors.insert(id, error);
+            if let Some(instance) = self.view().effective_registration(&id) {
+                writes.register(applied, instance, Subject::Registration(id));
             }
         }
+        self.write(writes, applied, report).await;
     }
 
     async fn load_attachments(&self, applied: &mut AppliedState) -> Result<()> {
@@ -111,44 +146,16 @@ impl NodeInner {
         report: &mut ReconcileReport,
     ) {
         if containers_known {
-            self.deregister_instances(applied, &scope.stale_instances, report)
-                .await;
+            self.write(
+                Writes::removing(&scope.stale_instances, []),
+                applied,
+                report,
+            )
+            .await;
             self.detach_stale_addresses(applied, scope, report).await;
         }
-        self.retract_claims(applied, &scope.stale_claims, report)
+        self.write(Writes::removing([], &scope.stale_claims), applied, report)
             .await;
-    }
-
-    async fn retract_claims(
-        &self,
-        applied: &mut AppliedState,
-        keys: &BTreeSet<String>,
-        report: &mut ReconcileReport,
-    ) {
-        for key in keys {
-            match self.discovery.retract(key).await {
-                Ok(()) => {
-                    applied.claims.remove(key);
-                }
-                Err(error) => report.other_errors.push(error),
-            }
-        }
-    }
-
-    async fn deregister_instances(
-        &self,
-        applied: &mut AppliedState,
-        ids: &BTreeSet<crate::InstanceId>,
-        report: &mut ReconcileReport,
-    ) {
-        for id in ids {
-            match self.discovery.deregister(id).await {
-                Ok(()) => {
-                    applied.instances.remove(id);
-                }
-                Err(error) => report.other_errors.push(error),
-            }
-        }
     }
 
     async fn detach_stale_addresses(
@@ -202,7 +209,7 @@ impl NodeInner {
         self.overlay.reattach(&key.0, &attachment).await?;
         applied.attached.remove(key);
         applied.attached.insert((name, key.1), Some(namespace));
-        self.resolvers.mark_unknown(&key.0);
+        self.resolvers.rename(&key.0, &container.name);
         Ok(())
     }
 
@@ -217,14 +224,14 @@ impl NodeInner {
         Ok(())
     }
 
-    /// Claims the container's addresses, attaches those that it has won, and registers its services.
+    /// Attaches the addresses that the container has won, and adds its instances to the `writes`.
     async fn apply_container(
         &self,
         applied: &mut AppliedState,
         container: &DesiredContainer,
+        writes: &mut Writes,
     ) -> Result<()> {
-        for (key, claim) in &container.claims {
-            self.publish_claim(applied, key, claim).await?;
+        for claim in container.claims.values() {
             let attachment = (container.name.clone(), AttachAddr::Application(claim.addr));
             let winner = self.view().superseding_claim(claim);
             if let Some(winner) = winner {
@@ -255,7 +262,11 @@ impl NodeInner {
                 .iter()
                 .any(|(name, addr)| *name == container.name && addr.ip() == instance.ip);
             if !is_lost {
-                self.register_instance(applied, instance.clone()).await?;
+                writes.register(
+                    applied,
+                    instance.clone(),
+                    Subject::Container(container.name.clone()),
+                );
             }
         }
         resolver_result
@@ -272,46 +283,6 @@ impl NodeInner {
             self.publish_node_record(plugins.clone()).await?;
             applied.plugins = plugins;
         }
-        Ok(())
-    }
-
-    /// Registers an instance, unless it is registered already.
-    pub(crate) async fn register_instance(
-        &self,
-        applied: &mut AppliedState,
-        instance: Instance,
-    ) -> Result<()> {
-        let id = instance.id.clone();
-        if applied.instances.get(&id) == Some(&Some(instance.clone())) {
-            return Ok(());
-        }
-        applied.instances.insert(id.clone(), None);
-        self.discovery.register(instance.clone()).await?;
-        applied.instances.insert(id, Some(instance));
-        Ok(())
-    }
-
-    /// Publishes a claim, unless it is published already.
-    pub(crate) async fn publish_claim(
-        &self,
-        applied: &mut AppliedState,
-        key: &str,
-        claim: &Claim,
-    ) -> Result<()> {
-        let value = {
-            let mut view = self.view();
-            let claim = view.with_network(claim);
-            record::encode(&view.claim_record(&claim))?
-        };
-        if applied.claims.get(key) == Some(&Some(value.clone())) {
-            return Ok(());
-        }
-        applied.claims.insert(key.to_owned(), None);
-        let result = self.discovery.publish(key, value.clone()).await?;
-        if !result.unacknowledged.is_empty() {
-            tracing::debug!(?result.unacknowledged, key, "some members have not acknowledged a claim yet");
-        }
-        applied.claims.insert(key.to_owned(), Some(value));
         Ok(())
     }
 
@@ -370,5 +341,18 @@ impl NodeInner {
             });
         }
         Ok(())
+    }
+}
+
+impl AppliedState {
+    fn is_attached(&self, container: &DesiredContainer) -> bool {
+        container.attach_addrs().all(|addr| {
+            let namespace = self.attached.get(&(container.name.clone(), addr));
+            namespace.and_then(Option::as_ref) == Some(&container.namespace)
+        })
+    }
+
+    fn has_published_claims(&self, container: &DesiredContainer) -> bool {
+        (container.claims.keys()).all(|key| matches!(self.claims.get(key), Some(Some(_))))
     }
 }

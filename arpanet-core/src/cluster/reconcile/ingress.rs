@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::mem::take;
 
+use super::writes::send_together;
 use super::{AppliedState, ReconcileReport};
 use crate::cluster::node_view::NodeView;
 use crate::cluster::{NodeInner, record};
@@ -95,20 +96,22 @@ impl NodeInner {
         let mut stale: BTreeSet<String> = applied.records.keys().map(key_of).collect();
         let prefix = record::INGRESS_PREFIX;
         stale.extend(self.view().records.keys_of(self.addr, prefix).cloned());
+        let mut writes = Vec::new();
         for (name, container) in &records {
             let key = key_of(name);
             stale.remove(&key);
             if applied.records.get(name) != Some(container) {
                 applied.records.remove(name);
                 let value = record::encode(container)?;
-                self.discovery.publish(&key, value).await?;
-                applied.records.insert(name.clone(), container.clone());
+                writes.push(async move { self.discovery.publish(&key, value).await });
             }
         }
+        (send_together(writes).await.into_iter()).try_for_each(|result| result.map(drop))?;
         applied.records = records;
-        for key in stale {
-            self.discovery.retract(&key).await?;
-        }
-        Ok(())
+        let retractions = stale.iter().map(|key| self.discovery.retract(key));
+        send_together(retractions.collect())
+            .await
+            .into_iter()
+            .collect()
     }
 }

@@ -15,6 +15,7 @@ mod refusals;
 mod resolvers;
 mod scope;
 mod shared_records;
+mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -14,7 +14,7 @@ use super::{AppliedState, ReconcileReport};
 use crate::addr::ROUTER_ADDRESS;
 use crate::cluster::NodeInner;
 use crate::overlay::{AttachAddr, NetNamespace};
-use crate::runtime::{ContainerState, ResolverConfig};
+use crate::runtime::{Container, ContainerState, ResolverConfig};
 use crate::task::spawn_boxed;
 use crate::{ContainerName, Error, ErrorKind, Result, Runtime};
 
@@ -62,6 +62,21 @@ impl ContainerResolvers {
 
     pub(crate) fn clear(&self) {
         self.entries().clear();
+    }
+
+    /// A renamed container keeps its DNS servers.
+    pub(super) fn rename(&self, earlier: &ContainerName, name: &ContainerName) {
+        let is_free = !self.entries().contains_key(name);
+        match is_free.then(|| self.take_if_done(earlier)).flatten() {
+            Some(entry) => drop(self.entries().insert(name.clone(), entry)),
+            None => self.mark_unknown(earlier),
+        }
+    }
+
+    fn take_if_done(&self, name: &ContainerName) -> Option<ResolverEntry> {
+        let mut entries = self.entries();
+        let is_done = matches!(entries.get(name)?.progress, UpdateProgress::Done);
+        is_done.then(|| entries.remove(name)).flatten()
     }
 
     /// Marks a detached container, so that its original DNS servers are restored if it has no other address.
@@ -226,6 +241,11 @@ impl NodeInner {
             .filter(|name| !desired.contains(name))
             .cloned()
         {
+            // The engine writes its own servers at the next start.
+            let has_exited = |it: &Container| matches!(it.state, ContainerState::Exited { .. });
+            if self.view().containers.get(&name).is_some_and(has_exited) {
+                self.resolvers.take_if_done(&name);
+            }
             if let Err(error) = self.set_resolver_target(&name, ResolverTarget::EngineDefault) {
                 report.release_errors.insert(name, error);
             }

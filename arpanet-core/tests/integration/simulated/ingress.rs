@@ -153,6 +153,8 @@ async fn nodes_agree_on_one_service_after_concurrent_requests_for_a_port() {
 async fn instances_stay_while_their_agent_restarts_without_its_engine() {
     let (world, nodes) = three_nodes().await;
     nodes[1].run(&public(web("w"))).await.unwrap();
+    // The node stores its public ports in the background.
+    world.settle().await;
     world.stop_engine("0.2");
     world.kill_agent("0.2");
     let _resumed = resume_node(&world, "0.2").await;

@@ -156,7 +156,7 @@ async fn an_abandoned_deploy_does_not_poll() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_distant_host_delays_a_deploy_by_at_most_70_round_trips() {
+async fn a_distant_host_delays_a_deploy_by_at_most_40_round_trips() {
     const ROUND_TRIP: Duration = Duration::from_millis(100);
     let cluster = populate(3, 0).await;
     let mut times = Vec::new();
@@ -174,7 +174,7 @@ async fn a_distant_host_delays_a_deploy_by_at_most_70_round_trips() {
         wait(60).await;
     }
     let round_trips = (times[1] - times[0]).div_duration_f64(ROUND_TRIP);
-    assert!(round_trips <= 70.0, "{round_trips} {times:?}");
+    assert!(round_trips <= 40.0, "{round_trips} {times:?}");
 }
 
 /// Prints the requests to engines, the size of their responses, and that of the records which each node receives.

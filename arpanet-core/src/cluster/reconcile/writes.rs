@@ -1,0 +1,161 @@
+//! Sends writes to discovery together. Each one waits for the most distant member, so a sequence would cost a round trip for each.
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+
+use super::{AppliedState, ReconcileReport};
+use crate::cluster::{NodeInner, record};
+use crate::discovery::Instance;
+use crate::{AppAddr, Claim, ContainerName, Discovery, InstanceId, Result};
+
+/// Limits the burst of a node that publishes all of its containers.
+const MAX_CONCURRENT_WRITES: usize = 16;
+
+pub(super) async fn send_together<W: Future>(writes: Vec<W>) -> Vec<W::Output> {
+    stream::iter(writes)
+        .buffered(MAX_CONCURRENT_WRITES)
+        .collect()
+        .await
+}
+
+#[derive(Debug)]
+enum Write {
+    Publish(String, Bytes),
+    Retract(String),
+    Register(Instance),
+    Deregister(InstanceId),
+}
+
+impl Write {
+    async fn send(&self, discovery: &dyn Discovery) -> Result<()> {
+        match self {
+            Self::Publish(key, value) => {
+                let result = discovery.publish(key, value.clone()).await?;
+                if !result.unacknowledged.is_empty() {
+                    tracing::debug!(?result.unacknowledged, key, "some members have not acknowledged a claim yet");
+                }
+                Ok(())
+            }
+            Self::Retract(key) => discovery.retract(key).await,
+            Self::Register(instance) => discovery.register(instance.clone()).await.map(drop),
+            Self::Deregister(id) => discovery.deregister(id).await,
+        }
+    }
+}
+
+/// What gets the error of a write in the [`ReconcileReport`].
+#[derive(Debug, Clone)]
+pub(super) enum Subject {
+    Container(ContainerName),
+    Reservation(AppAddr),
+    Registration(InstanceId),
+    Other,
+}
+
+impl Subject {
+    fn report(self, report: &mut ReconcileReport, error: crate::Error) {
+        match self {
+            Self::Container(name) => drop(report.container_errors.insert(name, error)),
+            Self::Reservation(addr) => drop(report.reservation_errors.insert(addr, error)),
+            Self::Registration(id) => drop(report.registration_errors.insert(id, error)),
+            Self::Other => report.other_errors.push(error),
+        }
+    }
+}
+
+/// Claims and instances that can be written in any order.
+#[derive(Debug, Default)]
+pub(super) struct Writes(Vec<(Write, Subject)>);
+
+impl Writes {
+    pub(super) fn removing<'a>(
+        instances: impl IntoIterator<Item = &'a InstanceId>,
+        claims: impl IntoIterator<Item = &'a String>,
+    ) -> Self {
+        let instances = instances.into_iter().cloned().map(Write::Deregister);
+        let all = instances.chain(claims.into_iter().cloned().map(Write::Retract));
+        Self(all.map(|write| (write, Subject::Other)).collect())
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Adds an instance, unless it is registered already.
+    pub(super) fn register(
+        &mut self,
+        applied: &mut AppliedState,
+        instance: Instance,
+        subject: Subject,
+    ) {
+        let registered = applied.instances.entry(instance.id.clone()).or_default();
+        if registered.as_ref() != Some(&instance) {
+            *registered = None;
+            self.0.push((Write::Register(instance), subject));
+        }
+    }
+
+    pub(super) async fn send(self, discovery: &dyn Discovery) -> Outcomes {
+        let sends = self.0.into_iter().map(|(write, subject)| async move {
+            let result = write.send(discovery).await;
+            (result.map(|()| write), subject)
+        });
+        Outcomes(send_together(sends.collect()).await)
+    }
+}
+
+#[derive(Debug)]
+#[must_use]
+pub(super) struct Outcomes(Vec<(Result<Write>, Subject)>);
+
+impl Outcomes {
+    pub(super) fn record(self, applied: &mut AppliedState, report: &mut ReconcileReport) {
+        for (result, subject) in self.0 {
+            match result {
+                Ok(Write::Publish(key, value)) => drop(applied.claims.insert(key, Some(value))),
+                Ok(Write::Retract(key)) => drop(applied.claims.remove(&key)),
+                Ok(Write::Register(instance)) => {
+                    (applied.instances).insert(instance.id.clone(), Some(instance));
+                }
+                Ok(Write::Deregister(id)) => drop(applied.instances.remove(&id)),
+                Err(error) => subject.report(report, error),
+            }
+        }
+    }
+}
+
+impl NodeInner {
+    /// Adds a claim to the writes, unless it is published already.
+    pub(super) fn add_claim(
+        &self,
+        writes: &mut Writes,
+        (applied, report): (&mut AppliedState, &mut ReconcileReport),
+        claim: &Claim,
+        subject: Subject,
+    ) {
+        let value = {
+            let mut view = self.view();
+            let claim = view.with_network(claim);
+            record::encode(&view.claim_record(&claim))
+        };
+        let value = match value {
+            Ok(value) => value,
+            Err(error) => return subject.report(report, error),
+        };
+        let key = record::claim_key(claim.addr.ip(), &claim.container);
+        let published = applied.claims.entry(key.clone()).or_default();
+        if published.as_ref() != Some(&value) {
+            *published = None;
+            writes.0.push((Write::Publish(key, value), subject));
+        }
+    }
+
+    pub(super) async fn write(
+        &self,
+        writes: Writes,
+        applied: &mut AppliedState,
+        report: &mut ReconcileReport,
+    ) {
+        writes.send(&*self.discovery).await.record(applied, report);
+    }
+}

@@ -131,18 +131,39 @@ struct WatcherTask {
 /// Id of an inspected container, and the result.
 type InspectionResult = (String, Result<Option<Container>>);
 
+/// The reason for an inspection. A start and an exit each cause several events, and the inspection for the first one usually shows all.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Trigger {
+    Start,
+    Exit,
+    Removal,
+    Other,
+}
+
+impl Trigger {
+    fn of(event: &EventMessage) -> Self {
+        match event.action.as_deref() {
+            Some("start") => Self::Start,
+            Some("die" | "stop") => Self::Exit,
+            Some("destroy") => Self::Removal,
+            _ => Self::Other,
+        }
+    }
+}
+
 /// Inspections in progress. Each container has only one at a time, so that no result replaces a newer one.
 #[derive(Default)]
 struct InspectQueue {
     running: FuturesUnordered<BoxFuture<'static, InspectionResult>>,
     queued: BTreeSet<String>,
-    repeat: BTreeSet<String>,
+    /// What has happened to a container during its inspection.
+    repeat: BTreeMap<String, Trigger>,
 }
 
 impl InspectQueue {
     fn push(&mut self, inventory: &Arc<ContainerInventory>, id: String, delay: Duration) {
         if !self.queued.insert(id.clone()) {
-            self.repeat.insert(id);
+            self.repeat.insert(id, Trigger::Other);
             return;
         }
         let inventory = Arc::clone(inventory);
@@ -213,12 +234,9 @@ impl WatcherTask {
                         if let Some(id) = driver_endpoints::joined_container(&event) {
                             self.inventory.mark_changed(id);
                         }
-                                                let is_removal = event.action.as_deref() == Some("destroy");
+                        let trigger = Trigger::of(&event);
                         if let Some(id) = changed_container(event) && self.inventory.may_be_managed(&id) {
-                            match is_removal && !queue.queued.contains(&id) {
-                                true => self.note_removal(&id),
-                                false => queue.push(&self.inventory, id, Duration::ZERO),
-                            }
+                            self.handle(&mut queue, id, trigger);
                         }
                     }
                     Some(Err(failure)) => return Err(self.inventory.client.map_error(failure)),
@@ -231,7 +249,7 @@ impl WatcherTask {
                     let deleted: Vec<String> =
                         self.names_by_id.keys().filter(|id| !ids.contains(*id)).cloned().collect();
                     missing.get_or_insert_with(|| ids.iter().chain(&deleted).cloned().collect());
-                                        let skipped = match resyncs % RESYNCS_PER_INSPECTION {
+                    let skipped = match resyncs % RESYNCS_PER_INSPECTION {
                         0 => BTreeSet::new(),
                         _ => self.running_ids(),
                     };
@@ -248,7 +266,8 @@ impl WatcherTask {
                     if let Some(missing) = &mut missing && !has_failed {
                         missing.remove(&id);
                     }
-                    if queue.repeat.remove(&id) || has_failed {
+                    let repeat = queue.repeat.remove(&id);
+                    if repeat.is_some_and(|trigger| !self.shows(&id, trigger)) || has_failed {
                         let delay = if has_failed { INSPECT_RETRY_INTERVAL } else { Duration::ZERO };
                         queue.push(&self.inventory, id, delay);
                     }
@@ -256,6 +275,33 @@ impl WatcherTask {
                 }
             }
         }
+    }
+
+    fn handle(&mut self, queue: &mut InspectQueue, id: String, trigger: Trigger) {
+        if queue.queued.contains(&id) {
+            let earlier = queue.repeat.entry(id).or_insert(trigger);
+            if *earlier != trigger {
+                *earlier = Trigger::Other;
+            }
+        } else if trigger == Trigger::Removal {
+            self.note_removal(&id);
+        } else if !self.shows(&id, trigger) {
+            queue.push(&self.inventory, id, Duration::ZERO);
+        }
+    }
+
+    /// Whether the last inspection of a container has the result of an event. It began after all events of other kinds.
+    fn shows(&self, id: &str, trigger: Trigger) -> bool {
+        let known = self.names_by_id.get(id).and_then(|name| self.hub.get(name));
+        // A failure can be that of a container which waits for its restart, and a stop ends that.
+        known.is_some_and(|it| {
+            it.id == id
+                && match (trigger, &it.state) {
+                    (Trigger::Start, ContainerState::Running) => true,
+                    (Trigger::Exit, ContainerState::Exited { .. }) => it.failure.is_none(),
+                    _ => false,
+                }
+        })
     }
 
     fn start_listing(&self) -> Fuse<BoxFuture<'static, Result<Vec<String>>>> {

@@ -276,6 +276,11 @@ impl Duty for Spares {
             let Owner::Spare(key) = owner else { continue };
             let since = earlier.remove(&key).unwrap_or_else(Instant::now);
             let can_end = match summary(&services.site, &key).map(|known| known.place()) {
+                // Its protection is still being set up.
+                None if (services.site.mutex(LocalLock::Spare(&key)).try_lock()).is_err() => {
+                    pause = RETRY_INTERVAL;
+                    false
+                }
                 None | Some(Place::Current) => true,
                 Some(Place::Temporary) => since.elapsed() >= CHECK_INTERVAL,
                 Some(_) => false,

@@ -52,6 +52,11 @@ pub struct NodeStatus {
     pub resources: Option<NodeResources>,
 }
 
+impl NodeStatus {
+    /// The [`loss_percent`](Self::loss_percent) from which TCP connections stall.
+    pub const HIGH_LOSS_PERCENT: u8 = 10;
+}
+
 /// All registered instances.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use arpanet_core::NodeAddr;
 use arpanet_core::application::EngineFault;
 use arpanet_core::cluster::MembershipProblemKind;
+use arpanet_core::cluster::NodeStatus;
 use arpanet_core::discovery::MemberState;
 
 use super::ProblemLevel::{Failure, Note, Warning};
@@ -14,9 +15,6 @@ use crate::ListedNode;
 
 /// The percentage of a disk or of the memory from which a host is about to fail.
 const NEARLY_FULL: u128 = 95;
-
-/// The percentage of lost pings from which TCP connections stall.
-const HIGH_LOSS: u8 = 10;
 
 pub(super) fn is_up(node: &ListedNode) -> bool {
     node.state != MemberState::Down
@@ -191,7 +189,7 @@ pub(super) fn of_packet_loss(state: &ClusterState) -> Option<Problem> {
     let lossy = state
         .nodes
         .iter()
-        .filter(|node| node.loss_percent >= HIGH_LOSS);
+        .filter(|node| node.loss_percent >= NodeStatus::HIGH_LOSS_PERCENT);
     let highest = lossy.clone().map(|node| node.loss_percent).max()?;
     let addresses = lossy.map(|node| node.listed.address);
     let names = abbreviate(addresses.clone().map(|node| state.describe(node)), ", ");

@@ -22,8 +22,6 @@ use crate::volumes::Disk;
 /// The memory that a new container is assumed to use, until its node has reported the real value.
 pub(super) const ASSUMED_MEMORY_BYTES: u64 = 128 << 20;
 
-const HIGH_LOSS_PERCENT: u8 = 10;
-
 /// What a container needs of any node. A node of version 0.1.3 sends only the first two fields.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -134,7 +132,8 @@ impl Host {
     ) -> Vec<Self> {
         let infos = nodes.iter().filter_map(Node::info);
         let runtimes = BTreeSet::from_iter(infos.flat_map(|info| info.runtimes.clone()));
-        let loses_packets = |status: &NodeStatus| status.loss_percent >= HIGH_LOSS_PERCENT;
+        let loses_packets =
+            |status: &NodeStatus| status.loss_percent >= NodeStatus::HIGH_LOSS_PERCENT;
         let is_own_link_bad = 2 * statuses
             .iter()
             .filter(|status| loses_packets(status))

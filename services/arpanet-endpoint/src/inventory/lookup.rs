@@ -52,6 +52,7 @@ impl LostContainer {
                 (self.node.unreachable(&subject))
                     .with_hint("run docker compose up again, which uses the other nodes")
             }
+            None if self.node.hangs() => error,
             None => error.with_hint(format!(
                 "start {node}, or replace the container: docker compose up, or docker rm -f {name}"
             )),

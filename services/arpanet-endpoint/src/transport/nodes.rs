@@ -71,6 +71,11 @@ impl Node {
         self.engine.as_ref().filter(is_reachable)
     }
 
+    /// Whether the node is up, and has judged that its engine hangs.
+    pub(crate) fn hangs(&self) -> bool {
+        self.reachable_agent().is_some_and(Engine::hangs)
+    }
+
     /// Whether its inventory has all changes that a command has announced.
     fn has_current_inventory(&self) -> bool {
         let has_synced = |engine: &Engine| engine.since.elapsed() >= SYNC_TIME;
@@ -95,6 +100,11 @@ impl Node {
     /// Returns the error for something on this node while it is unreachable. `subject` starts the sentence: "the volume data is".
     pub(crate) fn unreachable(&self, subject: &str) -> Error {
         let name = &self.name;
+        if self.hangs() {
+            let message = format!("{subject} on {name}, which {}", self.absence());
+            return Error::unavailable(message)
+                .with_hint(format!("restart the Docker engine of {name}"));
+        }
         let hint = format!(
             "start {name} and its Docker engine, or give up its data with arpanet2 forget {name}"
         );

@@ -56,6 +56,16 @@ async fn status_reports_each_ailment_within_30_seconds_and_its_end() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_request_for_a_container_of_a_hanging_engine_names_that_cause() {
+    let cluster = start().await;
+    let line = format!("POST /containers/shop-{}/restart", cluster.names(&[2]));
+    cluster.set_ailment(2, Ailment::Frozen);
+    wait(30).await;
+    let error = format!("{:?}", cluster.docker(0).send(&line).await.unwrap_err());
+    assert!(error.contains("restart the Docker engine of"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn readers_get_an_answer_within_two_seconds_before_and_after_the_verdict() {
     let cluster = start().await;
     let (docker, other) = (cluster.docker(0), format!("shop-{}", cluster.names(&[1])));

@@ -88,9 +88,12 @@ pub(super) fn check_source(
 ) -> Result<()> {
     let (host, nodes) = (find_host(hosts, node)?, inventories.site.nodes());
     let is_lost = |node: &&Node| host.residents.is_empty() && !inventories.lost_on(node).is_empty();
-    let Some(Node { name, .. }) = nodes.get(node).filter(is_lost) else {
+    let Some(source @ Node { name, .. }) = nodes.get(node).filter(is_lost) else {
         return Ok(());
     };
+    if source.hangs() {
+        return Err(source.unreachable("the containers cannot move, because they are"));
+    }
     let message = format!("the containers of {name} cannot move, because it is unreachable");
     let hint = format!("start {name}, or replace them with docker compose up");
     Err(Error::unavailable(message).with_hint(hint))

@@ -47,7 +47,7 @@ fn a_hung_engine_is_reported_and_avoided_while_its_containers_are_listed() {
         cluster.refuses(
             "node1",
             "docker exec web true",
-            &["node3, which is unreachable"],
+            &["restart the Docker engine of node3"],
         );
         cluster.sh("node1", "docker rm -f new");
         lab.shell("node3", &format!("kill -CONT $(cat {process}) || true"));

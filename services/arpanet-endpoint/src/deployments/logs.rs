@@ -103,7 +103,8 @@ impl Follower {
         while let Some((node, known)) = self.find(&id) {
             match self.read_run(&node, &known, &mut options).await {
                 Ok(()) => has_failed = false,
-                Err(error) if has_failed || error.is_not_found() => {}
+                // An engine reports a conflict while it removes the container.
+                Err(error) if has_failed || error.is_not_found() || error.is_conflict() => {}
                 Err(error) => {
                     has_failed = true;
                     self.send(

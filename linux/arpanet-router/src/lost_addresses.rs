@@ -229,7 +229,9 @@ pub(crate) async fn watch_nodes<S: RunningTransport>(transport: Weak<S>) {
     }
 }
 
-/// A tunnel in the agent pauses while that restarts, and new connections should wait for it. The host itself still answers then.
+/// Whether a node that is down forwards no packets, and its agent is not just restarting.
+///
+/// A tunnel inside the agent pauses during a restart, and new connections should wait for it. The host still answers pings then.
 async fn is_silent<S: RunningTransport>(running: &S, node: NodeAddr, down_since: Instant) -> bool {
     let can_be_restarting = async {
         let peers = running.peers().await;

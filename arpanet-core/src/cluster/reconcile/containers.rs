@@ -94,7 +94,7 @@ impl NodeInner {
             let added = additions.send(&*self.discovery).await;
             [added, removals.send(&*self.discovery).await]
         };
-        // The public ports of a container that takes over need not wait for its names.
+        // The addresses have their routes already, so the records of ingress can be sent together with the other writes.
         let ingress = async {
             if is_handover {
                 self.reconcile_ingress(applied, report).await;

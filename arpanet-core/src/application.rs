@@ -41,6 +41,22 @@ pub struct Applications {
     /// The sum of the memory limits of the running containers that an endpoint has created on each node, in bytes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub memory_limits: BTreeMap<NodeAddr, u64>,
+    /// The nodes that run several members of one group.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub crowded_groups: Vec<CrowdedGroup>,
+}
+
+/// Containers of a project that have the same label `arpanet.group`, and share a node. The loss of that node takes them all.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct CrowdedGroup {
+    /// Their node.
+    pub node: NodeAddr,
+    /// The value of the label.
+    pub group: String,
+    /// Their names, sorted.
+    pub containers: Vec<String>,
 }
 
 /// What is wrong with the Docker engine of a node. `Display` writes the end of a sentence about the node.

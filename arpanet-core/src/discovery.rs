@@ -214,6 +214,11 @@ pub enum MemberState {
     Down,
 }
 
+impl MemberState {
+    /// The time for which a member that is [down](Self::Down) can be restarting its agent. Its containers keep running meanwhile.
+    pub const RESTART_TIME: std::time::Duration = std::time::Duration::from_secs(10);
+}
+
 /// A member of the cluster, as the discovery backend sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
 #[setters(generate = false)]

@@ -82,14 +82,24 @@ pub const UPDATE: &str = "arpanet.update";
 pub const UPDATE_TIMEOUT: &str = "arpanet.update.timeout";
 /// Whether the container starts on another node when its host is down: `true` or `false`.
 pub const FAILOVER: &str = "arpanet.failover";
+/// The containers of a project with the same value run on different nodes, and are replaced one at a time.
+pub const GROUP: &str = "arpanet.group";
+/// Whether the cluster endpoint restarts the container if it stays unhealthy: `ignore`, `restart` or `restart:DURATION`.
+pub const UNHEALTHY: &str = "arpanet.unhealthy";
 /// Marks a container of a [service that `apply` has created](crate::Deployments::apply). The value identifies its image and settings.
 pub const REVISION: &str = "arpanet.revision";
 /// The addresses that the predecessors of a container have had, with prefix lengths and commas. The cluster endpoint writes this label.
 pub const FORMER_ADDRESSES: &str = "arpanet.placement.addresses";
 /// The run of a container that is [marked as ready](crate::Cluster::mark_ready).
 pub(crate) const READY: &str = "arpanet.ready";
+/// Marks a *keeper*: an idle container with which the cluster endpoint protects images and volumes from a prune. Runtimes ignore it.
+pub const KEEPER: &str = "arpanet2.keeper";
+/// The start of the name of each [keeper](KEEPER). An image can give a container the label, but not the name.
+pub const KEEPER_PREFIX: &str = "arpanet2-keeper-";
 /// The labels by which users configure the cluster endpoint.
-const FOR_ENDPOINT: [&str; 7] = [
+const FOR_ENDPOINT: [&str; 9] = [
+    GROUP,
+    UNHEALTHY,
     NODE,
     HOME,
     SOCKET,

@@ -1,4 +1,4 @@
-//! Watches the containers of the engine. An event only triggers an inspection, so the result is always the current state.
+//! Watches the containers of the engine. An event triggers an inspection, so the result is the current state. Only a new name is taken from its event.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
@@ -8,7 +8,7 @@ use arpanet_core::overlay::NetNamespace;
 use arpanet_core::runtime::{Container, ContainerState};
 use arpanet_core::task::spawn_boxed;
 use arpanet_core::watch::{Watch, WatchHub};
-use arpanet_core::{ContainerName, ErrorKind, Result};
+use arpanet_core::{ContainerName, ErrorKind, Result, label};
 use bollard::models::{EventMessage, EventMessageTypeEnum};
 use bollard::query_parameters::EventsOptionsBuilder;
 use futures_util::future::{BoxFuture, Fuse, FutureExt};
@@ -21,6 +21,7 @@ use crate::driver_endpoints;
 use crate::error::backend_error;
 use crate::inventory::ContainerInventory;
 use crate::timestamp::format_unix;
+use crate::watched::Inspection;
 
 /// Interval between attempts to reconnect to the engine.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
@@ -82,7 +83,7 @@ impl LazyEventWatcher {
         watcher.hub.watch()
     }
 
-    /// Inspects a container after a change that causes no event.
+    /// Reads a container again after a change that causes no event. It is inspected unless it is [watched](crate::watched).
     pub(crate) fn refresh(&self, id: &str) {
         if let Some(watcher) = self.0.get() {
             let _ = watcher.refresh_requests.send(id.to_owned());
@@ -129,7 +130,7 @@ struct WatcherTask {
 }
 
 /// Id of an inspected container, and the result.
-type InspectionResult = (String, Result<Option<Container>>);
+type InspectionResult = (String, Result<Option<(Container, Inspection)>>);
 
 /// The reason for an inspection. A start and an exit each cause several events, and the inspection for the first one usually shows all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,6 +138,8 @@ enum Trigger {
     Start,
     Exit,
     Removal,
+    /// A renaming that the [watched](crate::watched) inspection has got.
+    Renaming,
     Other,
 }
 
@@ -181,6 +184,7 @@ impl WatcherTask {
     async fn run(mut self) {
         loop {
             let Err(error) = self.watch_events().await;
+            self.inventory.watched.clear();
             if std::mem::replace(&mut self.is_lost, true) {
                 tracing::trace!(%error, "the docker engine is still unavailable");
             } else {
@@ -234,7 +238,7 @@ impl WatcherTask {
                         if let Some(id) = driver_endpoints::joined_container(&event) {
                             self.inventory.mark_changed(id);
                         }
-                        let trigger = Trigger::of(&event);
+                        let trigger = if self.apply_renaming(&event) { Trigger::Renaming } else { Trigger::of(&event) };
                         if let Some(id) = changed_container(event) && self.inventory.may_be_managed(&id) {
                             self.handle(&mut queue, id, trigger);
                         }
@@ -255,13 +259,15 @@ impl WatcherTask {
                     };
                     resyncs += 1;
                     for id in ids.difference(&skipped).cloned().chain(deleted) {
+                        self.inventory.watched.forget(&id);
                         queue.push(&self.inventory, id, Duration::ZERO);
                     }
                     self.finish_sync_if_complete(&mut missing);
                 }
                 Some((id, result)) = queue.running.next(), if !queue.running.is_empty() => {
                     queue.queued.remove(&id);
-                    let has_failed = self.apply_inspection(&id, result)?;
+                    let inspection = result.as_ref().ok().and_then(|found| Some(Arc::clone(&found.as_ref()?.1)));
+                    let has_failed = self.apply_inspection(&id, result.map(|found| found.map(|(container, _)| container)))?;
                     // After a failed inspection, the list is still incomplete.
                     if let Some(missing) = &mut missing && !has_failed {
                         missing.remove(&id);
@@ -270,6 +276,8 @@ impl WatcherTask {
                     if repeat.is_some_and(|trigger| !self.shows(&id, trigger)) || has_failed {
                         let delay = if has_failed { INSPECT_RETRY_INTERVAL } else { Duration::ZERO };
                         queue.push(&self.inventory, id, delay);
+                    } else if let Some(inspection) = inspection {
+                        self.inventory.watched.insert(&id, inspection);
                     }
                     self.finish_sync_if_complete(&mut missing);
                 }
@@ -277,7 +285,20 @@ impl WatcherTask {
         }
     }
 
+    /// Returns whether an event is a renaming that needs no inspection.
+    fn apply_renaming(&self, event: &EventMessage) -> bool {
+        let id = event.actor.as_ref().and_then(|actor| actor.id.as_deref());
+        let names = attribute(event, "oldName").zip(attribute(event, "name"));
+        event.action.as_deref() == Some("rename")
+            && (id.zip(names)).is_some_and(|(id, (earlier, name))| {
+                self.inventory.watched.rename(id, earlier, name)
+            })
+    }
+
     fn handle(&mut self, queue: &mut InspectQueue, id: String, trigger: Trigger) {
+        if trigger != Trigger::Renaming && !self.shows(&id, trigger) {
+            self.inventory.watched.forget(&id);
+        }
         if queue.queued.contains(&id) {
             let earlier = queue.repeat.entry(id).or_insert(trigger);
             if *earlier != trigger {
@@ -363,12 +384,17 @@ impl WatcherTask {
     }
 
     fn remove(&mut self, id: &str) {
+        self.inventory.watched.forget(id);
         if let Some(name) = self.names_by_id.remove(id)
             && self.has_name(id, &name)
         {
             self.hub.remove(&name);
         }
     }
+}
+
+fn attribute<'a>(event: &'a EventMessage, name: &str) -> Option<&'a str> {
+    Some(event.actor.as_ref()?.attributes.as_ref()?.get(name)?)
 }
 
 /// Returns the id of the container that an event has changed.
@@ -386,10 +412,13 @@ fn changed_container(event: EventMessage) -> Option<String> {
         "copy",
         "commit",
     ];
+    let is_keeper = attribute(&event, label::KEEPER).is_some()
+        && attribute(&event, "name").is_some_and(|name| name.starts_with(label::KEEPER_PREFIX));
     let action = event.action?;
-    if IGNORED_ACTIONS
-        .iter()
-        .any(|prefix| action.starts_with(prefix))
+    if is_keeper
+        || IGNORED_ACTIONS
+            .iter()
+            .any(|prefix| action.starts_with(prefix))
     {
         return None;
     }

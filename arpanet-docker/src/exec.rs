@@ -49,7 +49,8 @@ pub(crate) async fn exec(
             "the command is empty",
         ));
     }
-    let container_id = inventory.get_without_image(&name).await?.container.id;
+    let inspected = inventory.watched_or_inspect(&name).await?;
+    let container_id = inspected.id.clone().unwrap_or_default();
     let env = spec.env.0.iter();
     let config = ExecConfig {
         attach_stdin: Some(true),
@@ -124,6 +125,7 @@ impl ExecSession {
     ) -> Result<ExecOutputFrames> {
         let deadline = Instant::now() + OPERATION_TIMEOUT;
         loop {
+            sleep(POLL_INTERVAL).await;
             let inspected = self.inspect().await?;
             let is_running = inspected.running == Some(true);
             let has_run = inspected.pid.is_some_and(|pid| pid > 0);
@@ -137,7 +139,7 @@ impl ExecSession {
                         "the engine did not start the command in time",
                     ));
                 }
-                _ => sleep(POLL_INTERVAL).await,
+                _ => {}
             }
         }
         let mut reason = Vec::new();

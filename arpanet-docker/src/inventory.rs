@@ -19,6 +19,7 @@ use crate::fixed_addresses::{fixed_addresses, is_stopped_with_fixed_address};
 use crate::image::{DefaultsCache, ImageDefaults};
 use crate::label_store::{LabelChanges, LabelStore};
 use crate::spec::{InspectedContainer, container_name, from_inspection};
+use crate::watched::{Inspection, WatchedContainers};
 
 #[derive(Debug)]
 pub(crate) struct ContainerInventory {
@@ -31,6 +32,7 @@ pub(crate) struct ContainerInventory {
     /// Ids of containers whose invalid settings were logged.
     logged_problems: Mutex<BTreeSet<String>>,
     image_defaults: DefaultsCache,
+    pub(crate) watched: WatchedContainers,
 }
 
 impl ContainerInventory {
@@ -42,15 +44,29 @@ impl ContainerInventory {
             unmanaged: Mutex::default(),
             logged_problems: Mutex::default(),
             image_defaults: DefaultsCache::default(),
+            watched: WatchedContainers::default(),
         }
     }
 
     /// Returns the container with this name, also if another client created it.
     pub(crate) async fn get(&self, name: &ContainerName) -> Result<InspectedContainer> {
-        let inspected = self.inspect(name).await?;
-        let image = self.fetch_image_defaults(&inspected).await?;
-        self.to_inspected_container(&inspected, image.as_ref())
-            .await
+        self.convert(&self.inspect(name).await?).await
+    }
+
+    pub(crate) async fn convert(
+        &self,
+        inspected: &ContainerInspectResponse,
+    ) -> Result<InspectedContainer> {
+        let image = self.fetch_image_defaults(inspected).await?;
+        self.to_inspected_container(inspected, image.as_ref()).await
+    }
+
+    /// Same as [`inspect`](Self::inspect), for a caller that needs only what stays the same while a container runs.
+    pub(crate) async fn watched_or_inspect(&self, name: &ContainerName) -> Result<Inspection> {
+        match self.watched.find(name) {
+            Some(known) => Ok(known),
+            None => self.inspect(name).await.map(Arc::new),
+        }
     }
 
     /// Returns the container with this name without inspecting its image, which can be slow or damaged. Only the state is
@@ -78,14 +94,23 @@ impl ContainerInventory {
         }
     }
 
-    /// Returns the container with this id, or `None` if arpanet2 does not manage it.
+    /// Returns the container with this id and its inspection, or `None` if arpanet2 does not manage it. Uses the [watched](crate::watched) one.
     ///
     /// # Errors
     /// Errors of the engine, also for the container's image, because the settings are unknown without it.
-    pub(crate) async fn managed_container(&self, id: &str) -> Result<Option<Container>> {
-        let inspected = self.client.inspect_container(id).await?;
+    pub(crate) async fn managed_container(
+        &self,
+        id: &str,
+    ) -> Result<Option<(Container, Inspection)>> {
+        let inspected = match self.watched.get(id) {
+            Some(known) => known,
+            None => Arc::new(self.client.inspect_container(id).await?),
+        };
         let image = self.fetch_image_defaults(&inspected).await?;
-        self.to_managed_container(&inspected, image.as_ref()).await
+        let container = self
+            .to_managed_container(&inspected, image.as_ref())
+            .await?;
+        Ok(container.zip(Some(inspected)))
     }
 
     /// Works like [`managed_container`](Self::managed_container), but reports a failed inspection of the image as a problem of

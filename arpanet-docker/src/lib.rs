@@ -27,6 +27,7 @@ mod runtime;
 mod sidecar;
 mod spec;
 mod timestamp;
+mod watched;
 
 #[cfg(any(test, fuzzing))]
 pub use self::api::fuzzing;

@@ -26,7 +26,7 @@ const HEADER: &str =
 /// Prefix of the original lines in a changed file.
 const ORIGINAL_LINE_PREFIX: &str = "#: ";
 
-fn is_running(inspected: &ContainerInspectResponse) -> bool {
+pub(crate) fn is_running(inspected: &ContainerInspectResponse) -> bool {
     let state = inspected.state.as_ref();
     state.is_some_and(|state| state.running == Some(true) && state.restarting != Some(true))
 }
@@ -47,7 +47,7 @@ pub(crate) async fn set(
     name: &ContainerName,
     resolver: Option<ResolverConfig>,
 ) -> Result<bool> {
-    let inspected = inventory.inspect(name).await?;
+    let inspected = inventory.watched_or_inspect(name).await?;
     if !is_running(&inspected) {
         let message = format!("the container {name} is not running");
         return Err(backend_error(ErrorKind::Unavailable, message));
@@ -57,9 +57,8 @@ pub(crate) async fn set(
         return Ok(false);
     };
     let socket = inventory.client.socket().to_owned();
-    let domains = inspected
-        .host_config
-        .and_then(|config| config.dns_search)
+    let domains = (inspected.host_config.as_ref())
+        .and_then(|config| config.dns_search.clone())
         .unwrap_or_default();
     run_blocking(move || update_file(&local_path(&socket, &file), resolver.as_ref(), &domains))
         .await

@@ -219,6 +219,7 @@ impl EngineRuntime {
             .await?;
         let id = inspected.container.id;
         let Err(error) = self.client().start_container(&id).await else {
+            self.inventory.watched.forget(&id);
             self.events.refresh(&id);
             return Ok(());
         };
@@ -282,11 +283,11 @@ impl EngineRuntime {
         let mut received = None;
         loop {
             tokio::select! {
-                biased;
-                code = &mut code, if received.is_none() => received = Some(code),
-                stopped = &mut stopping => break stopped?,
-            }
+            biased;
+            code = &mut code, if received.is_none() => received = Some(code),
+            stopped = &mut stopping => break stopped?, }
         }
+        self.inventory.watched.forget(&id);
         let final_code = async {
             match received {
                 Some(received) => received,
@@ -339,6 +340,7 @@ impl EngineRuntime {
             match self.client().remove_container(&id).await {
                 Ok(true) => {
                     self.inventory.remove_label_changes([&id]);
+                    self.inventory.watched.forget(&id);
                     self.events.refresh(&id);
                     break;
                 }
@@ -359,7 +361,8 @@ impl EngineRuntime {
         label: String,
         value: Option<String>,
     ) -> Result<()> {
-        let inspected = self.inventory.get(&name).await?;
+        let inspected = self.inventory.watched_or_inspect(&name).await?;
+        let inspected = self.inventory.convert(&inspected).await?;
         let id = &inspected.container.id;
         self.inventory
             .label_store

@@ -33,7 +33,7 @@ pub(crate) struct DrainArgs {
     /// Retire it as a home node: its published ports open on this node from now on
     #[arg(long, value_name = "NODE", requires = "moves")]
     home: Option<NodeRef>,
-    /// Only print the plan
+    /// Only print the plan of --move
     #[arg(long, requires = "moves")]
     dry_run: bool,
 }
@@ -96,7 +96,11 @@ async fn drain(
     if let Some(moved) = moved {
         result["moves"] = json!(moved);
     }
-    let ports = match args.close_ingress {
+    // The ports stay closed after an earlier drain with that option.
+    let details = client.status_details().await;
+    let ports = match args.close_ingress
+        || details.is_ok_and(|it| it.closed_ingress_nodes.contains(&address))
+    {
         true => ", and its ports of ingress are closed",
         false => "",
     };

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use arpanet_core::discovery::MemberState;
 use arpanet_core::relocation::{FailoverObstacle, FailoverSettings, ProtectedContainer};
 use arpanet_core::{NodeAddr, Result, label};
 use clap::{Args, ValueEnum};
@@ -73,10 +74,22 @@ pub(crate) async fn run(context: &CommandContext, args: FailoverArgs) -> Result<
         print_message(
             "warning: nothing fails over, because a majority remains only in a cluster of at least 3 nodes",
         );
+    } else if client
+        .has_quorum()
+        .await
+        .is_ok_and(|has_quorum| !has_quorum)
+    {
+        print_message(
+            "warning: nothing fails over now, because this node reaches no majority of the nodes",
+        );
     }
     let name_of = |address: NodeAddr| {
         let node = nodes.iter().find(|node| node.address == address);
-        node.map_or_else(|| address.to_string(), |node| node.name.to_string())
+        match node {
+            Some(node) if node.state == MemberState::Down => format!("{} (down)", node.name),
+            Some(node) => node.name.to_string(),
+            None => format!("{address} (stopped)"),
+        }
     };
     let report = Report {
         settings,

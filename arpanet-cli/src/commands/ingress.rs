@@ -13,7 +13,14 @@ use crate::output::{printable, table};
 const COLUMNS: [&str; 6] = ["PORT", "SERVICE", "NODE", "CONTAINER", "ADDRESS", "STATE"];
 
 pub(crate) async fn run(context: &CommandContext) -> Result<()> {
-    context.print(context.client()?.ingress().await?.as_slice(), render)
+    let client = context.client()?;
+    let (ports, details) = tokio::try_join!(client.ingress(), client.status_details())?;
+    context.print(ports.as_slice(), |ports| {
+        let closed = details.closed_ingress_nodes.iter().map(|node| {
+            format!("node {node} has closed these ports; arpanet2 undrain {node} opens them")
+        });
+        once(render(ports)).chain(closed).join("\n")
+    })
 }
 
 /// Formats a problem, with its container if it has one.

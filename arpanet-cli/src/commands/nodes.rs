@@ -26,6 +26,8 @@ pub(crate) struct NodeRow<'a> {
     stopped: bool,
     /// Whether the node is alive, but does not reply over the overlay.
     disconnected: bool,
+    /// Whether the node was drained with `--close-ingress`.
+    has_closed_ingress: bool,
     /// When the node went down or stopped, in seconds since 1970, if the agent has seen that.
     down_since: Option<u64>,
     /// The same as a text, or a lower limit.
@@ -45,6 +47,7 @@ impl NodeRow<'_> {
             _ => self.node.state.to_string(),
         };
         match self.node.drained {
+            true if self.has_closed_ingress => format!("{state}, drained, ingress closed"),
             true => format!("{state}, drained"),
             false => state,
         }
@@ -104,6 +107,7 @@ pub(crate) fn rows(details: &StatusDetails) -> Vec<NodeRow<'_>> {
             node,
             stopped,
             disconnected: details.disconnected_nodes.contains(&node.address),
+            has_closed_ingress: details.closed_ingress_nodes.contains(&node.address),
             down_since: downtime.map(|seconds| now.saturating_sub(seconds)),
             since: downtime
                 .map(ago)

@@ -45,16 +45,20 @@ struct Report {
     details: StatusDetails,
     applications: Applications,
     problems: Vec<Problem>,
+    /// The problems that do not degrade the cluster yet.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<Problem>,
 }
 
 pub(crate) async fn run(context: &CommandContext, args: &StatusArgs) -> Result<ExitCode> {
     let client = context.client()?;
-    let (details, problems) = problems::fetch(&client).await?;
+    let (details, problems, warnings) = problems::fetch(&client).await?;
     let applications = applications::fetch(&client).await?;
     let report = Report {
         details,
         applications,
         problems,
+        warnings,
     };
     let services = &report.details.status.services;
     let is_unused = report.applications.services.is_empty() && services.iter().all(is_built_in);
@@ -77,6 +81,7 @@ fn render(
         details,
         applications,
         problems,
+        warnings,
     }: &Report,
     all: bool,
 ) -> String {
@@ -99,13 +104,16 @@ fn render(
         let omitted = cut(&mut lines, limit(MAX_CONNECTIONS), is_established);
         sections.push(format!("WEAVE CONNECTIONS\n{}{omitted}", lines.join("\n")));
     }
-    let problems = problems::summarize(problems, all).into_iter();
-    let problems = problems.map(|(it, line)| {
-        format!(
-            "degraded: {}\nhint: {}",
-            printable(&line),
-            printable(&it.hint)
-        )
+    let problems = [("degraded", problems), ("warning", warnings)].into_iter();
+    let problems = problems.flat_map(|(level, problems)| {
+        let lines = problems::summarize(problems, all).into_iter();
+        lines.map(move |(it, line)| {
+            format!(
+                "{level}: {}\nhint: {}",
+                printable(&line),
+                printable(&it.hint)
+            )
+        })
     });
     let hidden = status.hidden.iter().map(|subnet| {
         format!("the {subnet} address of this node is closed; arpanet2 expose {subnet} opens it")

@@ -6,6 +6,7 @@ use tokio::time::timeout;
 
 use super::Cluster;
 use crate::health::ContainerHealth;
+use crate::runtime::Container;
 use crate::{AppAddr, Claim, ContainerName, NodeAddr, Result, label};
 
 impl Cluster {
@@ -18,14 +19,24 @@ impl Cluster {
     /// [`NotFound`](crate::ErrorKind::NotFound) for an unknown container, and those of the runtime and of discovery.
     pub async fn mark_ready(&self, name: &ContainerName, former: &[AppAddr]) -> Result<()> {
         let runtime = self.runtime()?;
-        let container = runtime.inspect(name).await?;
-        if !container.former_addresses().eq(former.iter().copied()) {
-            let value = Vec::from_iter(former.iter().map(AppAddr::to_string)).join(",");
-            let stored = runtime.set_label(name, label::FORMER_ADDRESSES, Some(value));
-            stored.await?;
+        let has_former = |it: &Container| it.former_addresses().eq(former.iter().copied());
+        let mark = async |it: &Container| {
+            if !has_former(it) {
+                let value = Vec::from_iter(former.iter().map(AppAddr::to_string)).join(",");
+                (runtime.set_label(name, label::FORMER_ADDRESSES, Some(value))).await?;
+            }
+            runtime.set_label(name, label::READY, it.run_id()).await?;
+            runtime.inspect(name).await
+        };
+        let known = self.node.view().containers.get(name).cloned();
+        let mut container = match known.filter(|it| it.namespace.is_some()) {
+            Some(known) => mark(&known).await?,
+            None => runtime.inspect(name).await?,
+        };
+        // This node has not seen the current run of the container yet.
+        if !container.is_marked_ready() || !has_former(&container) {
+            container = mark(&container).await?;
         }
-        (runtime.set_label(name, label::READY, container.run_id())).await?;
-        let container = runtime.inspect(name).await?;
         self.node.view().containers.insert(name.clone(), container);
         let mut report = self.node.reconcile().await;
         self.node.wake_reconciler.notify_one();

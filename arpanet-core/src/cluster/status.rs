@@ -44,6 +44,9 @@ pub struct NodeStatus {
     /// Whether the node is drained. Lookups do not return its instances.
     #[serde(default)]
     pub drained: bool,
+    /// Whether the node was drained with [`Cluster::drain_and_close_ingress`].
+    #[serde(default)]
+    pub has_closed_ingress: bool,
     /// The node's labels; see [`Cluster::update_labels`].
     #[serde(default)]
     pub labels: NodeLabels,
@@ -99,6 +102,7 @@ impl Cluster {
                     path_mtu: peer.and_then(|peer| peer.path_mtu),
                     loss_percent: responding.map_or(0, |peer| peer.loss_percent),
                     drained: view.is_drained(member.node),
+                    has_closed_ingress: view.has_closed_ingress(member.node),
                     labels: view.labels(member.node),
                     resources: view.resources(member.node),
                 }

@@ -19,6 +19,8 @@ const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
 const CTA_MARK: u16 = 8;
 const IPS_SEEN_REPLY: u32 = 1 << 1;
+/// The number of connections in the namespace of the reading thread.
+const COUNT_FILE: &str = "/proc/sys/net/netfilter/nf_conntrack_count";
 
 /// A tracked IPv4 connection or UDP flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +69,10 @@ impl Namespace {
         is_selected: impl Fn(&TrackedConnection) -> bool + Send,
     ) -> Result<()> {
         let delete = move || -> io::Result<()> {
+            // The kernel searches the table of all namespaces for a list, which takes milliseconds even if it is empty.
+            if std::fs::read(COUNT_FILE).is_ok_and(|count| count == b"0\n") {
+                return Ok(());
+            }
             let mut requests = Vec::new();
             let list = netfilter::message(IPCTNL_MSG_CT_GET, NLM_F_DUMP, &attributes());
             netfilter::query(&list, |entry| {

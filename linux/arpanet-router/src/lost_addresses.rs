@@ -9,6 +9,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use arpanet_core::blocking::run_blocking;
+use arpanet_core::discovery::MemberState;
 use arpanet_core::overlay::{AddressLoss, AttachAddr};
 use arpanet_core::{AppAddr, NodeAddr, Result};
 use arpanet_netlink::TransportProtocol::Tcp;
@@ -30,8 +31,6 @@ const TABLE_NAME: &str = "arpanet2-lost";
 const FILTER_PRIORITY: i32 = 0;
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// The time that an agent gets for its restart.
-const RESTART_TIME: Duration = Duration::from_secs(10);
 /// The pauses between the probes after a change. The containers of a host that has returned start one after another.
 const PROBE_PAUSES: [u64; 8] = [1, 1, 2, 4, 8, 16, 32, 64];
 
@@ -236,7 +235,9 @@ async fn is_silent<S: RunningTransport>(running: &S, node: NodeAddr, down_since:
     let can_be_restarting = async {
         let peers = running.peers().await;
         let endpoint = peers.iter().find(|peer| peer.node == node)?.endpoint;
-        let SocketAddr::V4(host) = endpoint.filter(|_| down_since.elapsed() < RESTART_TIME)? else {
+        let SocketAddr::V4(host) =
+            endpoint.filter(|_| down_since.elapsed() < MemberState::RESTART_TIME)?
+        else {
             return None;
         };
         let pinger = Pinger::new(running.router().host_net.namespace()).ok()?;

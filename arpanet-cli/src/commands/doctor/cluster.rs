@@ -13,7 +13,7 @@ const CHECK: &str = "cluster";
 pub(super) async fn findings(context: &CommandContext) -> Vec<Finding> {
     let fetch = async { problems::fetch(&context.client()?).await };
     let mut problems = match fetch.await {
-        Ok((_, problems)) => problems,
+        Ok((_, problems, _)) => problems,
         Err(error) => return vec![Finding::from_error(CHECK, &error)],
     };
     if problems.is_empty() {

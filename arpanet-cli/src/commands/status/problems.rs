@@ -1,6 +1,6 @@
 //! Requests the reasons why a cluster is degraded.
 
-use arpanet_client::problems::{ClusterState, Problem};
+use arpanet_client::problems::{ClusterState, Problem, ProblemKind};
 use arpanet_client::{NodeClient, StatusDetails};
 use arpanet_core::{ErrorKind, Result};
 use itertools::Itertools;
@@ -8,8 +8,10 @@ use itertools::Itertools;
 /// Further problems of one kind are only counted.
 const MAX_PER_KIND: usize = 5;
 
-/// Returns the status, and the problems that degrade the cluster. Their hints have no backticks.
-pub(crate) async fn fetch(client: &NodeClient) -> Result<(StatusDetails, Vec<Problem>)> {
+/// Returns the status, the problems that degrade the cluster, and the warnings about the placement of containers. Their hints have no backticks.
+pub(crate) async fn fetch(
+    client: &NodeClient,
+) -> Result<(StatusDetails, Vec<Problem>, Vec<Problem>)> {
     let (details, problems) = tokio::join!(client.status_details(), client.problems(false));
     let mut state = ClusterState::from(details?);
     let mut problems = match problems {
@@ -20,11 +22,12 @@ pub(crate) async fn fetch(client: &NodeClient) -> Result<(StatusDetails, Vec<Pro
         }
         problems => problems?,
     };
-    problems.retain(|problem| problem.degrades);
+    problems.retain(|problem| problem.degrades || problem.kind == ProblemKind::Placement);
     for problem in &mut problems {
         problem.hint.retain(|letter| letter != '`');
     }
-    Ok((state.details, problems))
+    let (problems, warnings) = problems.into_iter().partition(|problem| problem.degrades);
+    Ok((state.details, problems, warnings))
 }
 
 /// Returns each problem with its message and detail in one line. Without `all`, the last one of a long list counts the omitted ones.

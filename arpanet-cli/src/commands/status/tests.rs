@@ -31,12 +31,14 @@ fn cluster(size: u8) -> StatusDetails {
 fn text(details: StatusDetails, all: bool) -> String {
     let state = ClusterState::from(details);
     let (problems, applications) = (state.problems(), Applications::default());
+    let warnings = Vec::new();
     let details = state.details;
     render(
         &Report {
             details,
             applications,
             problems,
+            warnings,
         },
         all,
     )

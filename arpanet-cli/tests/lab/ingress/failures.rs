@@ -122,7 +122,21 @@ fn a_drain_closes_the_ports_of_its_node_on_request() {
             .is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
     };
     wait_for_eq(true, is_refused);
-    lab.arpanet2("node2", "drain node1");
+    assert_contains(&lab.arpanet2("node2", "drain node1"), &["are closed"]);
+    assert_contains(
+        &lab.arpanet2("node2", "nodes"),
+        &["drained, ingress closed"],
+    );
+    assert_contains(
+        &lab.arpanet2("node2", "ingress"),
+        &["node 0.1 has closed these ports"],
+    );
+    let diagnosis = lab.try_arpanet2("node2", "why outside node1:8080");
+    let diagnosis = diagnosis.out + &diagnosis.err;
+    assert_contains(
+        &diagnosis,
+        &["has closed its ports of ingress", "undrain 0.1"],
+    );
     lab.restart_agent("node1");
     assert!(is_refused());
     assert_eq!(greeting(&outside, "192.168.8.122:8080"), seen("a2"));

@@ -67,7 +67,7 @@ impl NodeInner {
             };
             let claim = self.view().adopted_claim(self.addr, addr);
             if let Some(claim) = claim {
-                self.add_claim(&mut writes, (applied, report), &claim, Subject::Other);
+                self.add_claim(&mut writes, applied, report, &claim, Subject::Other);
             }
         }
         self.write(writes, applied, report).await;
@@ -94,12 +94,11 @@ impl NodeInner {
             });
             return Ok(());
         }
-        let (mut writes, earlier_errors) = (Writes::default(), report.other_errors.len());
+        let mut writes = Writes::default();
         for instance in adopted_instances(instances, self.addr, attached) {
             writes.register(applied, instance, Subject::Other);
         }
-        self.write(writes, applied, report).await;
-        applied.adopted_instances_registered = report.other_errors.len() == earlier_errors;
+        applied.adopted_instances_registered = self.write(writes, applied, report).await;
         Ok(())
     }
 }

@@ -67,11 +67,11 @@ impl NodeInner {
         let mut additions = Writes::default();
         for claim in scope.reservations.values() {
             let subject = Subject::Reservation(claim.addr);
-            self.add_claim(&mut additions, (applied, report), claim, subject);
+            self.add_claim(&mut additions, applied, report, claim, subject);
         }
         for claim in scope.desired.iter().flat_map(|it| it.claims.values()) {
             let subject = Subject::Container(claim.container.clone());
-            self.add_claim(&mut additions, (applied, report), claim, subject);
+            self.add_claim(&mut additions, applied, report, claim, subject);
         }
         // Another node can have claimed a new address first, and all nodes need its route before DNS returns it.
         let has_new_address = !scope.desired.iter().all(|it| applied.is_attached(it));
@@ -89,14 +89,14 @@ impl NodeInner {
         }
         let renamed = scope.renamed_instances.iter().filter(|_| containers_known);
         let removals = Writes::removing(renamed, &scope.replaced_claims);
-        let is_handover = !has_new_address && !additions.is_empty();
+        let changes_only_records = !has_new_address && !additions.is_empty();
         let writes = async {
             let added = additions.send(&*self.discovery).await;
             [added, removals.send(&*self.discovery).await]
         };
         // The addresses have their routes already, so the records of ingress can be sent together with the other writes.
         let ingress = async {
-            if is_handover {
+            if changes_only_records {
                 self.reconcile_ingress(applied, report).await;
             }
         };

@@ -12,8 +12,6 @@ use crate::discovery::MemberState;
 use crate::overlay::AddressLoss;
 use crate::{AppAddr, NodeAddr};
 
-/// No connection ends earlier, because a restarting agent is down for a moment, and then lacks its claims for some seconds.
-const RESTART_TIME: Duration = Duration::from_secs(10);
 /// Time for which an address is reported after the return of its node. The engine can start its containers much later.
 const WATCH_TIME: Duration = Duration::from_secs(300);
 
@@ -70,7 +68,8 @@ impl LostAddresses {
             let mut claims = view.records.claims_in(addr.ip().into());
             let is_given_up = redirected.contains(&addr.ip())
                 || claims.any(|claim| view.records.is_of_hidden(claim));
-            let is_final = since.elapsed() >= RESTART_TIME;
+            // A restarting agent is down for a moment, and then lacks its claims for some seconds.
+            let is_final = since.elapsed() >= MemberState::RESTART_TIME;
             is_waiting |= !is_final && (is_given_up || *phase == Phase::Unclaimed);
             let loss = match *phase {
                 Phase::Claimed => AddressLoss::Returned,

@@ -109,7 +109,9 @@ impl Writes {
 pub(super) struct Outcomes(Vec<(Result<Write>, Subject)>);
 
 impl Outcomes {
-    pub(super) fn record(self, applied: &mut AppliedState, report: &mut ReconcileReport) {
+    /// Returns whether all writes have succeeded.
+    pub(super) fn record(self, applied: &mut AppliedState, report: &mut ReconcileReport) -> bool {
+        let have_succeeded = self.0.iter().all(|(result, _)| result.is_ok());
         for (result, subject) in self.0 {
             match result {
                 Ok(Write::Publish(key, value)) => drop(applied.claims.insert(key, Some(value))),
@@ -121,6 +123,7 @@ impl Outcomes {
                 Err(error) => subject.report(report, error),
             }
         }
+        have_succeeded
     }
 }
 
@@ -129,7 +132,8 @@ impl NodeInner {
     pub(super) fn add_claim(
         &self,
         writes: &mut Writes,
-        (applied, report): (&mut AppliedState, &mut ReconcileReport),
+        applied: &mut AppliedState,
+        report: &mut ReconcileReport,
         claim: &Claim,
         subject: Subject,
     ) {
@@ -150,12 +154,13 @@ impl NodeInner {
         }
     }
 
+    /// Returns whether all writes have succeeded.
     pub(super) async fn write(
         &self,
         writes: Writes,
         applied: &mut AppliedState,
         report: &mut ReconcileReport,
-    ) {
-        writes.send(&*self.discovery).await.record(applied, report);
+    ) -> bool {
+        writes.send(&*self.discovery).await.record(applied, report)
     }
 }

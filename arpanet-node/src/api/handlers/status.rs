@@ -40,8 +40,10 @@ pub(super) async fn details(state: &NodeParts, host_problems: &[Error]) -> Resul
         .await
         .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is still starting"))?;
     let catalog = cluster.catalog().await?;
-    let nodes = cluster.nodes().await?.into_iter();
-    let nodes = Vec::from_iter(nodes.map(|node| NodeDetails::from(node).listed));
+    let nodes = cluster.nodes().await?;
+    let closed = nodes.iter().filter(|node| node.has_closed_ingress);
+    let closed_ingress_nodes = closed.map(|node| node.address).collect();
+    let nodes = Vec::from_iter(nodes.into_iter().map(|node| NodeDetails::from(node).listed));
     let mut advice = super::roles::advice(cluster).await;
     if let Some(consul) = &state.consul {
         let servers = nodes.iter().filter(|node| node.role.admits()).count();
@@ -89,6 +91,7 @@ pub(super) async fn details(state: &NodeParts, host_problems: &[Error]) -> Resul
         connections,
     };
     let mut details = add_details(cluster, status).await?;
+    details.closed_ingress_nodes = closed_ingress_nodes;
     if state.is_embedded {
         details.embedded_in = Some(crate::host::current_program()?.display().to_string());
     }

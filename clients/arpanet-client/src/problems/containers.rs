@@ -109,6 +109,18 @@ pub(super) fn of_failover(state: &ClusterState) -> Vec<Problem> {
     problems.collect()
 }
 
+pub(super) fn of_groups(state: &ClusterState) -> Vec<Problem> {
+    let problems = state.applications.crowded_groups.iter().map(|crowded| {
+        let (group, node) = (&crowded.group, state.node_name(crowded.node));
+        let names = abbreviate(crowded.containers.iter().cloned(), " and ");
+        let message = format!("{names} of the group {group} share {node}");
+        let hint = "`arpanet2 move CONTAINER --volumes` takes one to a node without a member, if there is one";
+        let subjects = (crowded.containers.iter()).map(|name| Subject::container(crowded.node, name));
+        Problem::new(ProblemKind::Placement, Warning, message, hint).about(subjects)
+    });
+    problems.collect()
+}
+
 pub(super) fn of_conflicts(state: &ClusterState) -> Vec<Problem> {
     let mut problems = Vec::new();
     for network in &state.networks {

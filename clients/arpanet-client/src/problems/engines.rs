@@ -62,7 +62,7 @@ pub(super) fn of_memory_limits(state: &ClusterState) -> Vec<Problem> {
             size / MIB
         );
         let hint = "`arpanet2 rebalance` or `arpanet2 move` takes containers to other nodes; or lower their limits";
-        let problem = Problem::new(ProblemKind::Node, Warning, message, hint).detail(detail);
+        let problem = Problem::new(ProblemKind::Placement, Warning, message, hint).detail(detail);
         (state.is_current(address) && (1..limits).contains(&size))
             .then(|| problem.about([Subject::new("node", address)]))
     });

@@ -84,6 +84,8 @@ pub enum ProblemKind {
     RemovalStuck,
     /// A Docker engine is stopped or frozen, its containerd does not respond, or its disk is full.
     EngineFailing,
+    /// The memory of a node is overbooked, or members of a group share a node.
+    Placement,
     /// A kind of a later version.
     #[serde(other)]
     Unknown,
@@ -241,6 +243,7 @@ impl ClusterState {
             problems.extend(containers::of_failover(self));
             problems.extend(nodes::of_resources(self));
             problems.extend(engines::of_memory_limits(self));
+            problems.extend(containers::of_groups(self));
         }
         problems.sort_by_key(|problem| (problem.level, !problem.degrades));
         problems

@@ -223,7 +223,7 @@ fn of_application(
         ));
     } else if !unreachable.is_empty() {
         hints.push(
-            "bring the node back, or wait; `arpanet2 failover` shows the grace period".to_owned(),
+            "bring the node back, or wait; `arpanet2 failover` shows the grace period, which counts five times after a shutdown, or a restart of the deputy".to_owned(),
         );
     }
     let containers = failed

@@ -21,6 +21,9 @@ pub struct StatusDetails {
     /// The members that are alive, but do not reply to pings over the overlay.
     #[serde(default)]
     pub disconnected_nodes: Vec<NodeAddr>,
+    /// The drained members that have also closed their ports of ingress.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub closed_ingress_nodes: Vec<NodeAddr>,
     /// The time since each node went down or stopped, in seconds. A node is missing if that was before the agent's start.
     #[serde(default)]
     pub downtimes_s: BTreeMap<NodeAddr, u64>,
@@ -37,6 +40,7 @@ impl From<Status> for StatusDetails {
             status,
             stopped_nodes: Vec::new(),
             disconnected_nodes: Vec::new(),
+            closed_ingress_nodes: Vec::new(),
             downtimes_s: BTreeMap::new(),
             uptime_s: None,
             embedded_in: None,

@@ -203,7 +203,6 @@ impl Host {
 
     /// Returns why the node cannot run a container, as the end of a sentence about the node.
     pub(crate) fn exclusion(&self, demands: &Demands) -> Option<String> {
-        let constraint: Constraint = demands.constraint.parse().unwrap_or_default();
         let by_engine = |info: &EngineInfo| {
             let (api, architecture) = (info.api, &info.architecture);
             let too_new = demands.min_version.filter(|version| *version > api.max);
@@ -221,7 +220,13 @@ impl Host {
         };
         (self.candidate.obstacle.clone())
             .or_else(|| self.info.as_ref().and_then(by_engine))
-            .or_else(|| constraint.violation(self.candidate.properties()))
+            .or_else(|| self.violation(demands))
+    }
+
+    /// The part of [`exclusion`](Self::exclusion) that the label `arpanet.node` causes.
+    pub(crate) fn violation(&self, demands: &Demands) -> Option<String> {
+        let constraint: Constraint = demands.constraint.parse().unwrap_or_default();
+        constraint.violation(self.candidate.properties())
     }
 }
 

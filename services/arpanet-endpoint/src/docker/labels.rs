@@ -32,9 +32,9 @@ pub(crate) const REQUEST: &str = "arpanet.placement.request";
 /// The ids by which clients can still know a container that has moved or was restored, separated by commas.
 pub(crate) const FORMER_IDS: &str = "arpanet.placement.former-ids";
 /// Marks a [keeper](crate::keepers). It lacks the usual prefix, so that runtimes ignore the container.
-pub(crate) const KEEPER: &str = "arpanet2.keeper";
+pub(crate) const KEEPER: &str = label::KEEPER;
 /// The start of the name of each keeper.
-pub(crate) const KEEPER_PREFIX: &str = "arpanet2-keeper-";
+pub(crate) const KEEPER_PREFIX: &str = label::KEEPER_PREFIX;
 /// Marks a [staging volume](crate::volumes::disk::Staging::open).
 pub(crate) const TRANSFER: &str = "arpanet.placement.transfer";
 

@@ -35,6 +35,10 @@ pub(super) struct Changes {
     pub(super) all_containers: bool,
     pub(super) container_ids: BTreeSet<String>,
     pub(super) container_names: BTreeSet<String>,
+    /// The containers that were created or renamed, with their new names. The inventory often has these before their event.
+    pub(super) named: BTreeMap<String, String>,
+    /// The `container_ids` that are known to be gone.
+    pub(super) removed: BTreeSet<String>,
     /// The containers whose event can arrive before the engine's list shows the change. They are
     /// inspected first, because an inspection waits for the change.
     pub(super) unsettled: BTreeSet<String>,
@@ -52,6 +56,11 @@ pub(super) struct Changes {
 }
 
 impl Changes {
+    pub(super) fn add_removal(&mut self, id: &str) {
+        self.container_ids.insert(id.to_owned());
+        self.removed.insert(id.to_owned());
+    }
+
     fn concerns(&self, container: &String) -> bool {
         self.all_containers || self.container_ids.contains(container)
     }
@@ -155,14 +164,26 @@ impl LocalInventory {
             container.is_some_and(|container| container.is_running)
         };
         let running = changes.network_events.iter().filter(is_running);
+        let mut ended = BTreeMap::new();
         for id in BTreeSet::from_iter(running.chain(&changes.unsettled)) {
-            inspect(inventories, id).await?;
+            if !changes.removed.contains(id) {
+                ended.insert(
+                    id.as_str(),
+                    inspect(inventories, id)
+                        .await?
+                        .filter(|it| !it.is_running()),
+                );
+            }
         }
-        let selection = match changes.all_containers {
-            true => Selection::All,
-            false => Selection::Ids(&changes.container_ids),
+        let (engine, ids) = (
+            &inventories.site.local,
+            &changes.container_ids - &changes.removed,
+        );
+        let mut list = match changes.all_containers {
+            true => engine.containers(Selection::All).await?,
+            false if ids.is_empty() => Vec::new(),
+            false => engine.containers(Selection::Ids(&ids)).await?,
         };
-        let mut list = inventories.site.local.containers(selection).await?;
         list.retain(|listed| !listed.is_keeper());
         (inventories.last_seen.lock()).update(|id| changes.concerns(id), &list);
         let data = Vec::from_iter(list.iter().map(Container::data));
@@ -181,7 +202,10 @@ impl LocalInventory {
                 };
             inspections.push(match needs_inspection(listed) {
                 true if is_untried => Some(listed.clone()),
-                true => inspect(inventories, listed.id()).await?,
+                true => match ended.remove(listed.id()).flatten() {
+                    Some(inspected) => Some(inspected),
+                    None => inspect(inventories, listed.id()).await?,
+                },
                 false => None,
             });
         }

@@ -110,6 +110,8 @@ pub(crate) struct Inventories {
     pub(crate) spares_changed: Notify,
     /// The containers of this node that the engine has reported as changed, and that the duty which needs this has not taken yet.
     pub(crate) touched: parking_lot::Mutex<Touched>,
+    /// The [keepers](crate::keepers) that have run without an event since their last check, and whether each has an image of its own.
+    pub(crate) running_keepers: parking_lot::Mutex<BTreeMap<String, bool>>,
     /// See [`EngineInfo::joined`](crate::model::EngineInfo::joined).
     pub(crate) joined: i64,
     stored: PersistedValue<StoredState>,
@@ -159,6 +161,7 @@ impl Inventories {
             joined: inventory.info.as_ref().map_or(now, |info| info.joined),
             local: LocalInventory::new(inventory).into(),
             touched: Default::default(),
+            running_keepers: Default::default(),
             queue: Queue::default(),
             health: Default::default(),
             crashes: Default::default(),

@@ -108,12 +108,6 @@ impl NodeFiles {
 
 /// Whether the loss of a change in a power cut of all hosts could endanger data, or undo a command, while its node stays down.
 pub(super) fn is_urgent(old: &Inventory, new: &Inventory) -> bool {
-    let with_data = |inventory: &Inventory| {
-        let mut copy = inventory.clone();
-        copy.containers.retain(|_, known| known.data.is_some());
-        copy.kept_networks.clear();
-        copy
-    };
     let must_not_fail_over = |earlier: &ContainerSummary| {
         let is_stopped =
             |known: &ContainerSummary| known.place() == Place::Current && !known.is_running;
@@ -121,5 +115,18 @@ pub(super) fn is_urgent(old: &Inventory, new: &Inventory) -> bool {
             && earlier.is_serving()
             && new.containers.get(&earlier.id).is_none_or(is_stopped)
     };
-    with_data(old) != with_data(new) || old.containers.values().any(must_not_fail_over)
+    urgent_parts(old) != urgent_parts(new) || old.containers.values().any(must_not_fail_over)
+}
+
+/// Returns all but the containers without data, and the kept networks.
+fn urgent_parts(inventory: &Inventory) -> impl PartialEq {
+    #[rustfmt::skip]
+    let Inventory {
+        containers, kept_networks: _, info, volumes, paths, removals, stops, failed_takeovers, stuck_removals, transfers, vanished, settled,
+    } = inventory;
+    let with_data = Vec::from_iter(containers.values().filter(|known| known.data.is_some()));
+    let reports = (failed_takeovers, stuck_removals, vanished, settled);
+    (
+        with_data, info, volumes, paths, removals, stops, transfers, reports,
+    )
 }

@@ -84,13 +84,28 @@ impl Queue {
         self.added.notify_one();
     }
 
+    /// Returns the changes that an inventory does not show yet. A stop command waits for the next event of its container.
+    fn take(&self, inventory: &Inventory) -> Changes {
+        let queued = &mut *self.changes.lock();
+        let mut changes = std::mem::take(queued);
+        for (id, name) in std::mem::take(&mut changes.named) {
+            if (inventory.containers.get(&id)).is_none_or(|known| known.name != name) {
+                changes.container_ids.insert(id);
+            }
+        }
+        let is_waiting = |id: &String, _: &mut i64| !changes.container_ids.contains(id);
+        queued.stops = changes.stops.extract_if(.., is_waiting).collect();
+        changes
+    }
+
     /// Drops the events of containers that are about to be read anyway, unless they have more than that reading.
     fn skip(&self, ids: &BTreeSet<String>) {
         let changes = &mut *self.changes.lock();
         for id in ids {
             let has_more = changes.unsettled.contains(id)
                 || changes.network_events.contains(id)
-                || changes.stops.contains_key(id);
+                || changes.stops.contains_key(id)
+                || changes.removed.contains(id);
             if !has_more {
                 changes.container_ids.remove(id);
             }
@@ -108,6 +123,9 @@ async fn follow(inventories: &Inventories, images: &ImageCatalog) -> Result<()> 
     let events = JsonLines::new(inventories.site.local.call(request).await?);
     let queue = &inventories.queue;
     *queue.changes.lock() = Changes::default();
+    let forget_keepers = || inventories.running_keepers.lock().clear();
+    forget_keepers();
+    scopeguard::defer!(forget_keepers());
     tokio::select! {
         biased;
         result = read_events(inventories, images, events) => result,
@@ -129,23 +147,18 @@ async fn read_events(
         let (id, attributes) = (event["Actor"]["ID"].text(), &event["Actor"]["Attributes"]);
         match (event["Type"].text(), attributes["container"].as_str()) {
             ("container", _) if attributes["name"].text().starts_with(labels::KEEPER_PREFIX) => {
-                let name =
-                    (event["Action"] == "destroy").then(|| attributes["name"].text().to_owned());
-                inventories.touched.lock().keepers.extend(name);
+                let (name, action) = (attributes["name"].text(), event["Action"].text());
+                if !["create", "start"].contains(&action) {
+                    inventories.running_keepers.lock().remove(name);
+                }
+                let removed = (action == "destroy").then(|| name.to_owned());
+                inventories.touched.lock().keepers.extend(removed);
             }
-            ("container", _) => queue.add(|changes| {
+            ("container", _) => {
                 inventories.touched.lock().containers.insert(id.to_owned());
                 (inventories.crashes.lock()).apply(&event, stop_command(&event).is_some());
-                changes.container_ids.insert(id.to_owned());
-                let is_early = ["die", "pause", "unpause"].contains(&event["Action"].text());
-                let has_ingress = Labels(attributes).is_set(label::INGRESS);
-                let is_single =
-                    matches!(ServiceId::of("", Labels(attributes)), ServiceId::Single(_));
-                if is_early && (has_ingress || !is_single) {
-                    changes.unsettled.insert(id.to_owned());
-                }
-                changes.stops.extend(stop_command(&event));
-            }),
+                queue.add(|changes| add_container_event(changes, &event));
+            }
             ("network", Some(id)) => queue.add(|changes| {
                 inventories.touched.lock().containers.insert(id.to_owned());
                 changes.container_ids.insert(id.to_owned());
@@ -157,6 +170,28 @@ async fn read_events(
         }
     }
     Ok(())
+}
+
+fn add_container_event(changes: &mut Changes, event: &Value) {
+    let (id, attributes) = (event["Actor"]["ID"].text(), &event["Actor"]["Attributes"]);
+    let action = event["Action"].text();
+    changes.stops.extend(stop_command(event));
+    match action {
+        // A signal that ends the container causes `die`.
+        "kill" => {}
+        "create" | "rename" => {
+            _ = changes
+                .named
+                .insert(id.to_owned(), attributes["name"].text().to_owned())
+        }
+        "destroy" => changes.add_removal(id),
+        _ => _ = changes.container_ids.insert(id.to_owned()),
+    }
+    let has_ingress = Labels(attributes).is_set(label::INGRESS);
+    let is_single = matches!(ServiceId::of("", Labels(attributes)), ServiceId::Single(_));
+    if ["die", "pause", "unpause"].contains(&action) && (has_ingress || !is_single) {
+        changes.unsettled.insert(id.to_owned());
+    }
 }
 
 /// Returns the container and the time of an event that a command such as `docker stop` has caused.
@@ -209,7 +244,7 @@ async fn apply_changes(inventories: &Inventories, queue: &Queue) -> Result<()> {
             sleep(BATCH_TIME).await;
             let local = &inventories.local;
             let due = local.lock().await.due_for_check(inventories, POLL_INTERVAL);
-            let mut changes = std::mem::take(&mut *queue.changes.lock());
+            let mut changes = queue.take(&local.lock().await.inventory);
             changes.container_ids.extend(due);
             let duplicates = &inventories.site.cluster.applications().duplicates;
             changes.paths = (duplicates.iter()).any(|found| found.kind == DuplicateKind::Path);
@@ -300,6 +335,13 @@ impl Inventories {
             container_ids: ids.iter().map(ToString::to_string).collect(),
             ..Changes::default()
         };
+        refresh(self, changes).await
+    }
+
+    /// Publishes that this node has just removed a container from its engine.
+    pub(crate) async fn publish_removal(&self, id: &str) -> Result<()> {
+        let mut changes = Changes::default();
+        changes.add_removal(id);
         refresh(self, changes).await
     }
 

@@ -79,23 +79,19 @@ pub(crate) async fn keep(
         program: install_program(site, executable).await?,
     };
     let _lock = site.lock_locally(LocalLock::Keeper(&keeper.name)).await;
+    let is_new = inventories.claims.owners_of(&keeper.name) == 0;
     let add = |claim: &mut Claim| _ = claim.keepers.insert(keeper.name.clone());
     inventories.claims.change(owner, add).await?;
-    // A retry cannot bring back a missing image, so that error is wrapped in `Ok` to end the
-    // attempts.
-    let attempt = || async {
-        let inspected = site.local.inspect(&keeper.name).await;
-        match inspected.unless(Fault::NotFound)? {
-            Some(existing) if existing.is_running() => return Ok(Ok(())),
-            Some(_) => remove(&site.local, &keeper.name).await?,
-            None => {}
+    // The entry comes before the check, so that each later event removes it.
+    let running = &inventories.running_keepers;
+    let was_running = (running.lock().insert(keeper.name.clone(), image.is_none())).is_some();
+    if !was_running {
+        let unchecked = scopeguard::guard((), |()| _ = running.lock().remove(&keeper.name));
+        if !is_new || keeper.create().await != Ok(Ok(())) {
+            outlast_prunes(|| keeper.replace_unless_running()).await??;
         }
-        match keeper.image_settings().await {
-            Err(error) => Ok(Err(error)),
-            Ok(settings) => keeper.start(settings).await.map(Ok),
-        }
-    };
-    outlast_prunes(attempt).await??;
+        scopeguard::ScopeGuard::into_inner(unchecked);
+    }
     let names = keeper.volumes.keys().map(|name| (*name).to_owned());
     let add = |claim: &mut Claim| claim.volumes.extend(names);
     inventories.claims.change(owner, add).await
@@ -127,7 +123,11 @@ pub(crate) async fn release(inventories: &Inventories, owner: &Owner) -> Result<
         let current = inventories.claims.claim(owner);
         let is_claimed = current.is_some_and(|claim| claim.keepers.contains(name));
         if inventories.claims.owners_of(name) == usize::from(is_claimed) {
-            remove(&inventories.site.local, name).await?;
+            let has_own_image = inventories.running_keepers.lock().remove(name);
+            match has_own_image {
+                Some(false) => remove_container(&inventories.site.local, name).await?,
+                _ => remove(&inventories.site.local, name).await?,
+            }
         }
         let withdraw = |claim: &mut Claim| _ = claim.keepers.remove(name);
         inventories.claims.change(owner, withdraw).await?;
@@ -142,6 +142,7 @@ pub(crate) async fn remove_orphans(inventories: &Inventories) -> Result<()> {
     for name in names_on(&site.local).await? {
         let _lock = site.lock_locally(LocalLock::Keeper(&name)).await;
         if inventories.claims.owners_of(&name) == 0 {
+            inventories.running_keepers.lock().remove(&name);
             remove(&site.local, &name).await?;
         }
     }
@@ -181,17 +182,20 @@ async fn remove(engine: &Engine, name: &str) -> Result<()> {
     let Some(keeper) = engine.inspect(name).await.unless(Fault::NotFound)? else {
         return Ok(());
     };
-    if let Err(error) = engine.remove_in_engine(name, RemovalOptions::FORCED).await
-        && !engine.lacks(name).await
-    {
-        return Err(error);
-    }
+    remove_container(engine, name).await?;
     if keeper.labels().get(labels::KEEPER) == OWN_IMAGE {
         // Another keeper can still use an identical image, so a failed removal is ignored.
         let request = Request::delete(format!("/images/{}", keeper.image_id()));
         let _ = engine.json(request).await;
     }
     Ok(())
+}
+
+async fn remove_container(engine: &Engine, name: &str) -> Result<()> {
+    match engine.remove_in_engine(name, RemovalOptions::FORCED).await {
+        Err(error) if !engine.lacks(name).await => Err(error),
+        _ => Ok(()),
+    }
 }
 
 struct Keeper<'a> {
@@ -206,6 +210,23 @@ struct Keeper<'a> {
 }
 
 impl Keeper<'_> {
+    /// The inner error is that of a missing image, which no retry can bring back.
+    async fn replace_unless_running(&self) -> Result<Result<()>> {
+        match (self.engine.inspect(&self.name).await).unless(Fault::NotFound)? {
+            Some(existing) if existing.is_running() => return Ok(Ok(())),
+            Some(_) => remove(self.engine, &self.name).await?,
+            None => {}
+        }
+        self.create().await
+    }
+
+    async fn create(&self) -> Result<Result<()>> {
+        match self.image_settings().await {
+            Err(error) => Ok(Err(error)),
+            Ok(settings) => self.start(settings).await.map(Ok),
+        }
+    }
+
     /// Returns the settings of the image to keep, or null without one.
     async fn image_settings(&self) -> Result<Value> {
         let Some(image) = self.image else {

@@ -23,10 +23,19 @@ pub(super) const STUCK_TIME: Duration = Duration::from_secs(5);
 pub(crate) async fn remove(inventories: Arc<Inventories>, request: Remove) -> Result<()> {
     let Remove { container, options } = request;
     let site = &inventories.site;
-    let Ok(inspected) = site.local.inspect(&container).await else {
-        return site.local.remove_in_engine(&container, options).await;
+    let inventory = site.inventory();
+    let inspected;
+    let found: &(dyn AnyContainer + Sync) = match inventory.containers.get(&container) {
+        Some(known) => known,
+        None => {
+            let Ok(found) = site.local.inspect(&container).await else {
+                return site.local.remove_in_engine(&container, options).await;
+            };
+            inspected = found;
+            &inspected
+        }
     };
-    let (id, key) = (inspected.id(), inspected.key());
+    let (id, key) = (found.id(), found.key());
     let _lock = site.lock_locally(LocalLock::Spare(key)).await;
     if options.is_prune && inventories.claims.has_spare(key) {
         return Err(Error::conflict("the container is about to start"));
@@ -44,7 +53,7 @@ pub(crate) async fn remove(inventories: Arc<Inventories>, request: Remove) -> Re
         };
         // A client then sees its removal from any node, and the deputies release its image before the client's next request.
         if site.inventory().containers.contains_key(id) {
-            let _ = inventories.refresh_containers(&[id]).await;
+            let _ = inventories.publish_removal(id).await;
         }
     }
     Ok(())

@@ -58,14 +58,18 @@ pub(crate) async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
     }
     store::write(site, Stored::Spare, key, &container).await?;
     drop(lock);
-    // Only the inventory notices a later removal, so it must know the container. No prune has removed a running one meanwhile.
-    if !container.is_running() || !inventories.lists(id) {
-        let refresh = Refresh {
-            container: vec![id.to_owned()],
-            stopped: false,
-            skip_volumes: true,
-        };
-        inventories.refresh_on_request(refresh).await?;
+    // Only the inventory notices a later removal, so it must know the container.
+    match inventories.lists(id) {
+        // This waits until the other nodes know it, too.
+        true => inventories.amend(|_| {}).await?,
+        false => {
+            let refresh = Refresh {
+                container: vec![id.to_owned()],
+                stopped: false,
+                skip_volumes: true,
+            };
+            inventories.refresh_on_request(refresh).await?;
+        }
     }
     if !inventories.lists(id) {
         find(inventories, key).await?;
@@ -82,7 +86,7 @@ pub(super) async fn discard(inventories: &Inventories, key: &str) -> Result<()> 
         if let Some(known) =
             summary(&inventories.site, key).filter(|known| !inventories.lists(&known.id))
         {
-            inventories.refresh_containers(&[&known.id]).await?;
+            inventories.publish_removal(&known.id).await?;
         }
     }
     Ok(())

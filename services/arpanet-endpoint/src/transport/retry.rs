@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::discovery::MemberState;
 use tokio::time::{Instant, sleep};
 
 use super::{Engine, Site};
 use crate::error::{Error, Fault, Optional, Result};
 
-/// Time for which a step waits for an unreachable node, whose agent can be restarting.
-pub(crate) const RESTART_TIME: Duration = Duration::from_secs(10);
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a step is repeated whose objects a prune removes before they are in use. Each attempt has a chance, however often prunes run.
 pub(crate) const RACE_TIME: Duration = Duration::from_secs(20);
@@ -20,7 +19,7 @@ impl Site {
     /// Whether an unreachable node can be restarting, given since when the caller waits for it.
     pub(crate) fn can_return(&self, node: NodeAddr, since: Instant) -> bool {
         let downtime = self.cluster.downtime(node).unwrap_or_default();
-        since.elapsed().max(downtime) < RESTART_TIME
+        since.elapsed().max(downtime) < MemberState::RESTART_TIME
             && !self.nodes().engine(node).is_some_and(Engine::hangs)
     }
 }

@@ -107,3 +107,19 @@ async fn the_address_of_a_dead_host_refuses_connections_and_resets_them_after_th
     wait(20).await;
     assert_eq!(losses(), [AddressLoss::Ended]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_container_that_is_tied_to_its_node_is_the_cause_of_its_missing_deputies() {
+    let cluster = SimulatedCluster::with_hosts(3).await;
+    let services = [Service::stateless("web", 1).restarting().on(1)];
+    cluster.docker(0).up(&services).await.unwrap();
+    cluster.enable_failover().await;
+    wait(10).await;
+    let obstacles = &cluster.node(0).applications().failover_obstacles;
+    assert!(
+        obstacles[0]
+            .reason
+            .starts_with("it has the label arpanet.node="),
+        "{obstacles:?}"
+    );
+}

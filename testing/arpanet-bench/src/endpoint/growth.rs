@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arpanet_lab::IMAGE;
 
@@ -45,6 +45,20 @@ struct Usage {
     agent_seconds: f64,
     /// The files of the lab are in memory, so this counts all calls of write(2), also those for other descriptors.
     written_megabytes: f64,
+    duration: Duration,
+}
+
+impl Usage {
+    /// Subtracts what the idle hosts need in the same time, for example to probe their engines and each other.
+    fn beyond(self, idle: Self) -> Self {
+        let share = self.duration.div_duration_f64(idle.duration);
+        Self {
+            engine_requests: (self.engine_requests - idle.engine_requests * share).round(),
+            agent_seconds: self.agent_seconds - idle.agent_seconds * share,
+            written_megabytes: self.written_megabytes - idle.written_megabytes * share,
+            duration: self.duration,
+        }
+    }
 }
 
 struct Meter<'a> {
@@ -93,13 +107,15 @@ impl<'a> Meter<'a> {
     }
 
     fn measure<T>(&self, job: impl FnOnce() -> Outcome<T>) -> Outcome<Usage> {
-        let before = self.read()?;
+        let (started, before) = (Instant::now(), self.read()?);
         job()?;
+        let duration = started.elapsed();
         let after = self.read()?;
         Ok(Usage {
             engine_requests: after.engine_requests - before.engine_requests,
             agent_seconds: after.agent_seconds - before.agent_seconds,
             written_megabytes: after.written_megabytes - before.written_megabytes,
+            duration,
         })
     }
 
@@ -151,8 +167,8 @@ pub(crate) fn measure(hosts: &Arc<LabHosts>, packages: &Path, containers: usize)
         idle_seconds = Some([ours, measure_swarm(hosts, containers)?]);
     }
     Ok(Costs {
-        deploy,
-        apply,
+        deploy: deploy.beyond(idle),
+        apply: apply.beyond(idle),
         exec,
         idle,
         idle_with_failover,
@@ -247,6 +263,10 @@ pub(crate) fn rows([small, large]: &[Costs; 2]) -> Vec<Row> {
         &[large.idle_with_failover.engine_requests],
     );
     rows.push(requests.compared_with("without failover", large.idle.engine_requests));
+    rows.push(row(
+        "idle minute, processor time of the agents, s".to_owned(),
+        &|costs| costs.idle.agent_seconds,
+    ));
     rows.extend(large.idle_seconds.map(|[ours, theirs]| {
         Row::new(
             format!("{title}, processor time with the engines, s"),

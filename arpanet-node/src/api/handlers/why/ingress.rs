@@ -144,6 +144,11 @@ fn trace(Entry { node, ip }: &Entry, status: &IngressStatus) -> Result<Vec<Trace
             format!("node {address} is not the home node of that port"),
             HOME_HINT,
         ),
+        _ if status.home.is_none() && node.has_closed_ingress => TraceStep::stops(
+            TraceStage::Rule,
+            format!("node {address} is drained, and has closed its ports of ingress"),
+            format!("arpanet2 undrain {address} opens them"),
+        ),
         _ if status.home.is_none() && !accepts.iter().any(|prefix| prefix.contains(ip)) => {
             TraceStep::stops(
                 TraceStage::Rule,

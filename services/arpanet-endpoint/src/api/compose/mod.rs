@@ -18,14 +18,13 @@ use crate::docker::{Container, Json, labels};
 use crate::error::Result;
 use crate::files::uploads;
 use crate::model::{
-    AnyContainer, ContainerSummary, EngineInfo, Member, Place, Transfer, split_temporary,
-    temporary_name,
+    AnyContainer, EngineInfo, Member, Place, Transfer, split_temporary, temporary_name,
 };
 use crate::services::builder::NoteHook;
 use crate::services::replacement::ending::{self, End};
 use crate::services::replacement::members;
 use crate::services::start::Inspected;
-use crate::transport::{Engine, Node, Nodes, Request};
+use crate::transport::{Engine, Nodes, Request};
 
 /// The value of [`labels::CONFIG_HASH`] for a container that `compose up` must replace.
 pub(super) const OUTDATED_HASH: &str = "lost";
@@ -59,24 +58,44 @@ pub(super) async fn prepare_end(api: &DockerApi, live: Inspected<'_>, end: &End)
     Ok(container.place() != Place::Current || !container.is_running())
 }
 
-/// Skips the stop or the removal of a running predecessor as [`prepare_end`] does, without asking its engine. Returns whether it has.
-pub(super) async fn skip_end(api: &DockerApi, id: &str, action: &str) -> bool {
+/// Takes a step of Compose that needs only the inventory, as [`prepare_end`] and [`enlist`] would. Returns whether it has.
+pub(super) async fn take_known_step(
+    api: &DockerApi,
+    reference: &str,
+    action: &str,
+    request: &Request,
+) -> bool {
     let (nodes, inventories) = (api.services.site.nodes(), &api.services.inventories);
-    let is_serving = |(node, known): (&Node, &ContainerSummary)| {
-        let is_moving = |moving: &Transfer| moving.has_container(known.key());
-        node.engine.is_some()
-            && node.is(EngineInfo::responds)
-            && known.is_running
-            && known.place() == Place::Current
-            && !inventories.transfers().open.iter().any(is_moving)
+    let by_name = || {
+        let mut all = nodes.containers().filter(|known| known.name == reference);
+        nodes.container(&all.next().filter(|_| all.next().is_none())?.id)
     };
-    let is_skipped = ["stop", ""].contains(&action)
-        && api.recreations.contains(id)
-        && nodes.container(id).is_some_and(is_serving);
-    if is_skipped && action.is_empty() {
-        api.recreations.remove(id).await;
+    let Some((node, known)) = nodes.container(reference).or_else(by_name) else {
+        return false;
+    };
+    let is_moving = |moving: &Transfer| moving.has_container(known.key());
+    let is_usable =
+        node.is(EngineInfo::responds) && !inventories.transfers().open.iter().any(is_moving);
+    let Some(engine) = node.engine.as_ref().filter(|_| is_usable) else {
+        return false;
+    };
+    match (action, known.place()) {
+        ("stop" | "", Place::Current)
+            if known.is_running && api.recreations.contains(reference) =>
+        {
+            if action.is_empty() {
+                api.recreations.remove(reference).await;
+            }
+            true
+        }
+        ("rename", Place::Temporary) if known.replica() == request.query.get("name") => {
+            let successor = Member::published(node.address, known);
+            members::rename(engine, &successor, Place::Next)
+                .await
+                .is_ok()
+        }
+        _ => false,
     }
-    is_skipped
 }
 
 /// Whether a request is a step of a deploy, which must outlast a restart of the agent on its container's node.

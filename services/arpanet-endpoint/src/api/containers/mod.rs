@@ -72,7 +72,9 @@ async fn call(
     action: &str,
     mut request: Request,
 ) -> Result<Response> {
-    if !request.query.is_true("link") && compose::skip_end(api, reference, action).await {
+    if !request.query.is_true("link")
+        && compose::take_known_step(api, reference, action, &request).await
+    {
         return Ok(response::done());
     }
     // After an error that precedes the body, the connection closes, and the client would only see a broken pipe.

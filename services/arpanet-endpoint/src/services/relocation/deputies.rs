@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use arpanet_core::cluster::NodeLabels;
 use arpanet_core::relocation::FailoverSettings;
-use arpanet_core::{AppAddr, NodeAddr};
+use arpanet_core::{AppAddr, NodeAddr, label};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -277,6 +277,14 @@ async fn find_deputies(
     let (mut deputies, mut causes) = (Vec::new(), Vec::new());
     let grace = site.cluster.failover_settings().grace();
     hosts.retain(|host| host.candidate.address != site.local.node);
+    if hosts.iter().all(|host| host.violation(&demands).is_some()) {
+        let message = format!(
+            "it has the label {}={}, which no other node fits",
+            label::NODE,
+            demands.constraint
+        );
+        return Err(Error::conflict(message));
+    }
     for host in &hosts {
         let (node, name) = (host.candidate.address, &host.candidate.name);
         let was_deputy = known.deputies().contains(&node);

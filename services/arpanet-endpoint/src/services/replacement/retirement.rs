@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::discovery::MemberState;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::sockets::Sockets;
@@ -11,9 +12,7 @@ use crate::docker::Status;
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Place};
-use crate::transport::{
-    CALL_TIMEOUT, LocalLock, Nodes, RESTART_TIME, RETRY_INTERVAL, Site, peer_requests,
-};
+use crate::transport::{CALL_TIMEOUT, LocalLock, Nodes, RETRY_INTERVAL, Site, peer_requests};
 
 /// Time in which a node gets the records of a renamed container.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,7 +56,11 @@ async fn drain_and_stop(inventories: &Inventories, id: &str) -> Result<()> {
     let grace = container.settings().stop_timeout().unwrap_or(DEFAULT_GRACE);
     if container.status() == Status::Running && container.place() == Place::Old {
         if site.gives_address(&container) {
-            let _ = timeout(RESTART_TIME, wait_for_handover(site, container.name())).await;
+            let _ = timeout(
+                MemberState::RESTART_TIME,
+                wait_for_handover(site, container.name()),
+            )
+            .await;
         }
         sleep(SETTLING_TIME).await;
         let idle = async {

@@ -33,6 +33,52 @@ fn images_reach_engines_of_all_kinds() {
     survives_the_death_of_a_node(&lab);
 }
 
+#[arpanet_live::needs(docker, current-docker)]
+#[test]
+fn nodes_remove_the_copies_that_they_no_longer_need() {
+    let lab = TestLab::start_with_mixed_docker();
+    lab.create_cluster();
+    wait_for_eq(vec![0; 3], || push(&lab, "node1", "arpanet2-lab"));
+    let count = |host| engine_images(&lab, host).lines().count();
+    let before = HOSTS.map(count);
+    let tags = ["web", "web", "web", "app:1", "app:2"];
+    for (version, tag) in tags.into_iter().enumerate() {
+        build(&lab, "node1", tag, "arpanet2-lab", &version.to_string());
+        for host in &HOSTS[1..] {
+            let options = format!("--network none --label arpanet.node={host} --stop-timeout 0");
+            docker(
+                &lab,
+                "node1",
+                &format!("run -d --name {host}-{version} {options} {tag} sleep 600"),
+            );
+        }
+        if version == 0 {
+            lab.docker("node3", "tag web mine");
+        }
+    }
+    // The containers of the second version stay, as for a rollback.
+    docker(&lab, "node1", "stop node2-1 node3-1");
+    for version in [0, 2, 3, 4] {
+        docker(
+            &lab,
+            "node1",
+            &format!("rm -f node2-{version} node3-{version}"),
+        );
+    }
+    wait_for_eq([5, 3, 4], || {
+        [0, 1, 2].map(|index| count(HOSTS[index]) - before[index])
+    });
+    for host in &HOSTS[1..] {
+        let tags = lab.docker(host, "images --format {{.Repository}}:{{.Tag}}");
+        assert!(
+            tags.contains("web:latest") && tags.contains("app:2") && !tags.contains("app:1"),
+            "{tags}"
+        );
+        docker(&lab, "node1", &format!("start {host}-1"));
+    }
+    assert_eq!(lab.docker("node3", "run --rm --network none mine"), "0");
+}
+
 #[track_caller]
 fn docker(lab: &TestLab, host: &str, line: &str) -> String {
     lab.docker(host, &format!("{ENDPOINT} {line}"))

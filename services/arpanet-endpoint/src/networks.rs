@@ -6,7 +6,7 @@ use std::time::Duration;
 use arpanet_core::NodeAddr;
 use ipnet::Ipv4Net;
 use serde_json::Value;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::docker::{Container, Json, NETWORK_DRIVER};
 use crate::error::{Error, Fault, Optional, Result};
@@ -14,6 +14,8 @@ use crate::transport::{ClusterLock, Engine, Nodes, Request, Site};
 
 /// Time in which the cluster gets a network of an engine, or an engine one of the cluster.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time for which a [noted](note_copy) copy needs no further check.
+const RECALL_TIME: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Options of a bridge that are true of every cluster network.
 const TRUE_OPTIONS: [&str; 2] = [
@@ -93,9 +95,17 @@ pub(crate) async fn wait_for_cluster(site: &Site, name: &str) -> Result<()> {
 pub(crate) async fn wait_on(site: &Site, engine: &Engine, name: &str) -> Result<()> {
     let copied = async {
         while let Some(network) = site.cluster.engine_network(name) {
+            let subnet = network.net.to_string();
+            if engine
+                .networks
+                .lock()
+                .get(name)
+                .is_some_and(|(time, seen)| *seen == subnet && time.elapsed() < RECALL_TIME)
+            {
+                break;
+            }
             let inspection = engine.get(&format!("/networks/{name}")).await;
-            let copy = inspection.unless(Fault::NotFound)?.unwrap_or_default();
-            if copy["IPAM"]["Config"][0]["Subnet"] == network.net.to_string() {
+            if subnet_of(&inspection.unless(Fault::NotFound)?.unwrap_or_default()) == subnet {
                 break;
             }
             sleep(POLL_INTERVAL).await;
@@ -104,6 +114,20 @@ pub(crate) async fn wait_on(site: &Site, engine: &Engine, name: &str) -> Result<
     };
     let copied = timeout(SYNC_TIMEOUT, copied).await;
     copied.map_err(|_| missing(name, &engine.name))?
+}
+
+/// Notes a copy that an engine has just reported. Compose inspects its networks right before it creates containers.
+pub(crate) fn note_copy(engine: &Engine, copy: &Value) {
+    let mut seen = engine.networks.lock();
+    seen.retain(|_, (time, _)| time.elapsed() < RECALL_TIME);
+    seen.insert(
+        copy["Name"].text().to_owned(),
+        (Instant::now(), subnet_of(copy).to_owned()),
+    );
+}
+
+fn subnet_of(copy: &Value) -> &str {
+    copy["IPAM"]["Config"][0]["Subnet"].text()
 }
 
 fn missing(network: &str, place: &str) -> Error {

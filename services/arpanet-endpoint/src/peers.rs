@@ -10,8 +10,8 @@ use crate::files::copies::{self, CopyFiles, ReadFiles};
 use crate::files::paths::{self, HasPath};
 use crate::files::uploads::{self, StoreUpload};
 use crate::images::{
-    Compare, Identify, Inherit, InspectImage, ListTags, LookUp, PullImage, SendImage, SetTag,
-    Share, local, origin, registry, require, transfer,
+    Compare, Identify, Inherit, InspectImage, ListTags, LookUp, NoteCopy, PullImage, SendImage,
+    SetTag, Share, local, made, origin, registry, require, transfer,
 };
 use crate::inventory::applications::KnownData;
 use crate::inventory::last_seen::ListLastSeen;
@@ -76,6 +76,7 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
         SetTag(SetTag { tag }) => site.complete(async move { local::set_tag(&catalog, tag).await.map(|()| json!({})) }).await?,
         Compare(Compare { content }) => local::compare(images, &content).await?,
         SendImage(SendImage { order }) => transfer::send(images, order),
+        NoteCopy(copy) => made::note(images, copy).await,
         Identify(Identify { names }) => origin::identify(images, &names),
         Inherit(Inherit { inheritance }) => site.complete(async move { Ok(json!(origin::inherit(&catalog, inheritance).await)) }).await?,
         Share(Share { name }) => json!(origin::share(&require(images, &name).await?).await),

@@ -5,6 +5,7 @@ mod failures;
 mod fake_engine;
 mod lost_servers;
 mod requested_settings;
+mod restarts;
 mod routing;
 mod sick_hosts;
 mod successors;

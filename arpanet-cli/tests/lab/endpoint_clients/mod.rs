@@ -28,6 +28,7 @@ mod deploys;
 mod docker_py;
 mod failures;
 mod files;
+mod groups;
 mod load;
 mod manual;
 mod ports;

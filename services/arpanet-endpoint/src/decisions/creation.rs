@@ -1,7 +1,9 @@
 //! Decides on which node a container is created, and what must happen before and after that.
 
+use std::collections::BTreeSet;
+
 use arpanet_core::replacement::Suffix;
-use arpanet_core::{ErrorKind, NodeAddr};
+use arpanet_core::{ErrorKind, NodeAddr, label};
 
 use super::fit::{ASSUMED_MEMORY_BYTES, Demands, Host};
 use super::occupants::{self, Creation, Occupant};
@@ -119,7 +121,8 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
     });
     let mut occupant = Occupant::new(node, key, request.shown_name(), settings.labels());
     let volumes = &ties.volumes;
-    occupant.has_volume = volumes.iter().any(|volume| !is_anonymous(&volume.name));
+    let names = volumes.iter().map(|volume| volume.name.clone());
+    occupant.volumes = names.filter(|name| !is_anonymous(name)).collect();
 
     // Compose shows only one warning for each container, so the first one has all clauses.
     let mut clauses = Vec::new();
@@ -129,6 +132,7 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
     }
     clauses.extend(ports.warnings.into_iter().chain(succession.warning));
     clauses.extend(warn_about_memory(survey, &candidates, node));
+    clauses.extend(suggest_group(survey, &occupant, &occupants));
     let warning = (!clauses.is_empty())
         .then(|| format!("{} {}", request.shown_name(), clauses.join(". It ")));
 
@@ -215,6 +219,19 @@ fn check_no_second_writer(survey: &Survey) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// The members of a replicated store would otherwise share a host. In a deploy, only the last of them by name gets this warning.
+fn suggest_group(survey: &Survey, new: &Occupant, occupants: &[Occupant]) -> Option<String> {
+    let similar = occupants.iter().filter(|other| other.resembles(new));
+    let services = BTreeSet::from_iter(similar.map(|other| &other.group));
+    let is_last =
+        survey.predecessor.is_none() || services.last().is_some_and(|last| **last < new.group);
+    let is_useful = survey.nodes.engines().count() > 1 && !survey.request.is_in_group();
+    let (others, name) = (services.len(), label::GROUP);
+    (others >= 2 && is_last && is_useful).then(|| {
+        format!("has the image of {others} other services with their own volumes; if they replicate each other, the label {name}=NAME keeps them on different hosts, and replaces them one at a time")
+    })
 }
 
 fn warn_about_memory(survey: &Survey, candidates: &[Candidate], node: NodeAddr) -> Option<String> {

@@ -33,7 +33,10 @@ pub(crate) struct Occupant {
     pub(crate) is_active: bool,
     /// Whether the new container replaces it.
     pub(crate) is_replaced: bool,
-    pub(crate) has_volume: bool,
+    /// The names of its named volumes.
+    pub(crate) volumes: BTreeSet<String>,
+    /// The id of its image, if Compose has created it.
+    pub(super) image_id: String,
     /// Its limit or reservation, in bytes.
     pub(super) memory: u64,
     pub(crate) project_home: Option<NodeAddr>,
@@ -62,7 +65,8 @@ impl Occupant {
             config_hash: labels.get(labels::CONFIG_HASH).to_owned(),
             is_active: true,
             is_replaced: false,
-            has_volume: false,
+            volumes: BTreeSet::new(),
+            image_id: labels.get(labels::IMAGE).to_owned(),
             memory: labels.parse(labels::MEMORY).unwrap_or_default(),
             project_home: labels.parse(labels::HOME),
             port_home: (!ports.is_empty()).then_some(home),
@@ -84,12 +88,26 @@ impl Occupant {
                 all.push(Self {
                     is_active: known.is_running || known.state() == ServingState::Created,
                     is_replaced: is_replaced(&known.id),
-                    has_volume: known.data_of_kind(DataKind::Volume).next().is_some(),
+                    volumes: known
+                        .data_of_kind(DataKind::Volume)
+                        .map(str::to_owned)
+                        .collect(),
                     ..Self::new(node.address, known.key(), &known.name, known.labels())
                 });
             }
         }
         all
+    }
+
+    /// Whether it can be a member of the same replicated store: another service of the project, with the same image and other volumes.
+    pub(super) fn resembles(&self, other: &Self) -> bool {
+        let has_own_volumes = !self.volumes.is_empty()
+            && !other.volumes.is_empty()
+            && self.volumes.is_disjoint(&other.volumes);
+        !self.image_id.is_empty()
+            && (&self.project, &self.image_id) == (&other.project, &other.image_id)
+            && self.group != other.group
+            && has_own_volumes
     }
 
     /// Whether it belongs to the service of a new container that does not replace it. The same image alone does not count.

@@ -5,11 +5,11 @@ use arpanet_core::replacement::MAX_NAME_LENGTH;
 
 use super::publication::Publication;
 use super::survey::Survey;
-use crate::docker::{Labels, Settings, labels};
+use crate::docker::{Container, Labels, Settings, Status, labels};
 use crate::error::{Error, Result};
 use crate::model::{
-    AnyContainer, ContainerSummary, DISPOSABLE_HINT, Data, DataKind, Dependencies, Generation,
-    Order, Place, ServiceId, data_of, policy,
+    AnyContainer, Capability, ContainerSummary, DISPOSABLE_HINT, Data, DataKind, Defect,
+    Dependencies, Generation, Order, Place, ServiceId, data_of, policy,
 };
 
 /// Everything of a container that its successor could collide with.
@@ -80,7 +80,7 @@ impl Succession {
             return Ok(Self::outside_of_project(labels));
         }
         let may_overlap = may_overlap(survey, ports)?;
-        if !may_overlap && !labels.is_applied() {
+        if !may_overlap && !labels.is_applied() && !survey.request.is_in_group() {
             return Ok(Self::default());
         }
         let (mut members, mut replicas, mut serving) = (Vec::new(), 0, Vec::new());
@@ -103,8 +103,16 @@ impl Succession {
         };
         let has_predecessor = serving.iter().any(|other| other.name == name);
         let is_new_version = has_predecessor || !serving.iter().all(is_same_version);
-        if !is_new_version || !requested_order(labels).unwrap_or(replicas > 1) {
-            return Ok(Self::default());
+        // The other replicas of the same command can exist already, and the container then joins their generation.
+        let numbers = members.iter().map(|member| {
+            let is_waiting =
+                [Place::Temporary, Place::Next].contains(&member.place()) && !member.is_running;
+            let number = member.generation().unwrap_or_default().number;
+            number.saturating_add((!is_waiting || !is_same_version(member)).into())
+        });
+        let number = numbers.max().unwrap_or_default();
+        if !may_overlap || !is_new_version || !requested_order(labels).unwrap_or(replicas > 1) {
+            return Ok(Self::in_turn(survey, number));
         }
         let outdated = (survey.nodes.iter()).find(|node| node.is(|info| !info.replaces_containers));
         let cause =
@@ -117,14 +125,6 @@ impl Succession {
                 warning,
             });
         }
-        // The other replicas of the same command can exist already, and the container then joins their generation.
-        let numbers = members.iter().map(|member| {
-            let is_waiting =
-                [Place::Temporary, Place::Next].contains(&member.place()) && !member.is_running;
-            let number = member.generation().unwrap_or_default().number;
-            number.saturating_add((!is_waiting || !is_same_version(member)).into())
-        });
-        let number = numbers.max().unwrap_or_default();
         let order = match has_predecessor {
             true => Order::Deploy,
             false => Order::DeployAdded,
@@ -133,6 +133,37 @@ impl Succession {
             generation: Some(Generation { number, order }),
             warning: None,
         })
+    }
+
+    /// Compose stops all predecessors before it starts any successor. A member of a group keeps serving until the start of its own.
+    fn in_turn(survey: &Survey, number: u64) -> Self {
+        let request = &survey.request;
+        let serves = |old: &&Container| {
+            old.status() == Status::Running && Defect::of(old, false) != Some(Defect::Unhealthy)
+        };
+        let predecessor = survey.live_predecessor().map(|(_, old)| old);
+        let Some(old) = predecessor.filter(serves).filter(|_| request.is_in_group()) else {
+            return Self::default();
+        };
+        let outdated = (survey.nodes.iter())
+            .find(|node| node.is(|info| info.capability() < Capability::KEEPERS));
+        let cause =
+            outdated.map(|node| format!("{} has an earlier version of arpanet2", node.name));
+        let cause = cause.or_else(|| name_obstacle(request.shown_name()));
+        let data = data_of(
+            &survey.image.mounts_with(&request.settings),
+            request.labels(),
+        );
+        let order = match data.is_empty() && old.data().is_empty() {
+            true => Order::DeployStopFirst,
+            false => Order::DeployOnData,
+        };
+        Self {
+            generation: cause.is_none().then_some(Generation { number, order }),
+            warning: cause.map(|cause| {
+                format!("stops together with the other members of its group, because {cause}")
+            }),
+        }
     }
 
     /// Only a client that names its predecessor in a project gets a deploy. Others stop and remove the container themselves.

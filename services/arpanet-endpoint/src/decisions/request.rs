@@ -60,6 +60,11 @@ impl ContainerRequest {
         policy::is_disposable(self.labels()) == Ok(true)
     }
 
+    /// Whether it has the label `arpanet.group`.
+    pub(crate) fn is_in_group(&self) -> bool {
+        self.group.contains(labels::GROUP_MARK)
+    }
+
     /// Returns the names of its volumes.
     pub(crate) fn volumes(&self) -> BTreeSet<&str> {
         let volumes = self.mounts.iter().filter(|mount| !mount.is_bind());

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use arpanet_core::{NodeAddr, label};
 
 use super::survey::Survey;
-use crate::docker::{Binding, Settings};
+use crate::docker::{Binding, Settings, labels};
 use crate::files::copies::CopiedFiles;
-use crate::model::{Stamp, policy};
+use crate::model::{AnyContainer, ContainerSummary, ServiceId, Stamp, policy};
 use crate::volumes::VolumeLocation;
 
 const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
@@ -51,7 +51,24 @@ impl Rewrite<'_> {
         if image.has_label(label::DISPOSABLE) && !self.survey.request.is_disposable() {
             settings.set_label(label::DISPOSABLE, false);
         }
+        if image.has_label(label::UNHEALTHY)
+            && !self.survey.request.labels().is_set(label::UNHEALTHY)
+        {
+            settings.set_label(label::UNHEALTHY, policy::IGNORE_HEALTH);
+        }
+        if self.is_hook_beside_replicas() {
+            settings.remove_aliases();
+        }
         settings
+    }
+
+    /// Compose gives the container of a `pre_start` hook the aliases of its service, whose old replicas it regards as removed.
+    fn is_hook_beside_replicas(&self) -> bool {
+        let own = self.survey.request.labels();
+        let is_replica = |known: &ContainerSummary| {
+            known.is_running && known.service() == ServiceId::declared(own)
+        };
+        own.is_set(labels::HOOK) && self.survey.nodes.containers().any(is_replica)
     }
 
     /// Gives the container its copies of files, and the endpoint of its node in place of a Docker socket. Returns the requested sources.

@@ -95,7 +95,8 @@ impl<'a> Situation<'a> {
             action == Action::Launch && !self.in_place(Place::Current).any(is_peer);
         let is_rollback = action == Action::Rename(Place::Failed)
             || self.in_place(Place::Failed).next().is_some();
-        if !(first.is_applied || action == Action::Remove) || is_first_launch || is_rollback {
+        let is_parallel = (first.is_applied && !first.is_in_group) || action == Action::Remove;
+        if !is_parallel || is_first_launch || is_rollback {
             return Vec::new();
         }
         let mut counts = BTreeMap::from([(first.node, 1)]);
@@ -175,7 +176,15 @@ impl<'a> Situation<'a> {
 
     /// Whether a successor may start now.
     fn is_due(&self, successor: &Member) -> bool {
-        self.is_requested(successor) || (successor.is_complete() && !successor.is_lost)
+        let has = |place| {
+            self.in_place(place)
+                .any(|other| other.replica == successor.replica)
+        };
+        // Only a request for its start has taken the name from its predecessor.
+        let has_begun =
+            successor.generation.order.stops_first() && has(Place::Old) && !has(Place::Current);
+        self.is_requested(successor)
+            || ((successor.is_complete() || has_begun) && !successor.is_lost)
     }
 
     fn verdict(&self, member: &Member) -> Option<bool> {

@@ -137,14 +137,13 @@ impl<'a> Ties<'a> {
     fn add_paths(&mut self) -> Result<()> {
         let (request, survey, mut causes) = (&self.survey.request, self.survey, Vec::new());
         let owner = ServiceId::owner_of_paths(&request.name, request.labels());
-        let directory = request.labels().get(labels::WORKING_DIR).trim();
         for location in &survey.paths {
             let path = &location.path;
             let home = path_home(survey, location)?;
             (self.path_homes).extend(home.map(|home| (path.as_str(), home)));
             let (node, uses) = (home.unwrap_or(survey.entry), || location.uses.iter());
             let other = uses().find(|(other, used)| *other != node && used.path == *path);
-            let is_in_project = !directory.is_empty() && Path::new(path).starts_with(directory);
+
             // A path of the entry node can be copied again after its only writer has made the mount read-only.
             let mut owners = uses().flat_map(|(_, used)| &used.owners);
             let is_freed = node == survey.entry && owners.all(|other| *other == owner);
@@ -164,7 +163,7 @@ impl<'a> Ties<'a> {
                 (_, Some(Readiness::Uncopyable(reason)), _) => {
                     format!(", which is not copied, because {reason}")
                 }
-                _ if location.is_writable && is_in_project => {
+                _ if location.is_writable && self.is_in_project(path) => {
                     " as writable; if it only reads that path, :ro lets it run on any node"
                         .to_owned()
                 }
@@ -208,9 +207,16 @@ impl<'a> Ties<'a> {
         if let Some((node, _)) = survey.live_predecessor().filter(|_| !survey.is_freed()) {
             let all = hosts.iter().map(|host| &host.candidate);
             let mut fitting = all.filter(|other| other.free_memory >= request.settings.memory());
-            if fitting.clone().next().is_none() || fitting.any(|other| other.address == node) {
+            let is_crowded =
+                |host: &Host| host.candidate.address == node && host.candidate.instances > 0;
+            let fits =
+                fitting.clone().next().is_none() || fitting.any(|other| other.address == node);
+            if fits && !(request.is_in_group() && hosts.iter().any(is_crowded)) {
                 prefer(node, "had the container that this one has replaced");
             }
+        }
+        if request.is_in_group() {
+            return preferences;
         }
         // A later container can need this one's volume together with another one, or with a path of the entry node.
         if let Some(volume) = survey.volumes.iter().find(|volume| volume.is_new()) {
@@ -239,6 +245,39 @@ impl<'a> Ties<'a> {
         preferences
     }
 
+    /// Returns the hint for a container that needs the entry node, and whose data is on the node with this name.
+    fn ways_to_join_entry(&self, home: &str) -> String {
+        let (survey, request) = (self.survey, &self.survey.request);
+        let is_new = |location: &&PathLocation| {
+            location.is_writable
+                && self.is_in_project(&location.path)
+                && !self.path_homes.contains_key(&*location.path)
+        };
+        let as_copy = (survey.paths.iter().find(is_new)).map(|new| {
+            format!(
+                "add :ro to the mount of {}, if the container only reads it",
+                new.path
+            )
+        });
+        let can_move = survey.live_predecessor().is_some()
+            && self.path_homes.values().all(|node| *node == survey.entry);
+        let other = match can_move {
+            true => {
+                let (name, entry) = (request.shown_name(), survey.nodes.name(survey.entry));
+                format!(
+                    "bring its volumes to this host first: arpanet2 move {name} --volumes --to {entry}"
+                )
+            }
+            false => format!("run the command on {home}, with the files that it needs"),
+        };
+        Vec::from_iter(as_copy.into_iter().chain([other])).join("; or ")
+    }
+
+    fn is_in_project(&self, path: &str) -> bool {
+        let directory = self.survey.request.labels().get(labels::WORKING_DIR).trim();
+        !directory.is_empty() && Path::new(path).starts_with(directory)
+    }
+
     /// Returns the hint for a container that no node fits, if its ties are the cause.
     pub(super) fn remedy(&self) -> Option<String> {
         let survey = self.survey;
@@ -256,7 +295,7 @@ impl<'a> Ties<'a> {
             ))
         } else if is_conflict && needs_entry && !homes.is_empty() && !homes.contains(&survey.entry)
         {
-            Some(format!("run the command on {name}"))
+            Some(self.ways_to_join_entry(&name))
         } else if is_conflict {
             self.survey.request.dependencies.references().next()?;
             Some(format!(
@@ -298,7 +337,8 @@ fn by_room(survey: &Survey, hosts: &[Host], occupants: &[Occupant]) -> Vec<NodeA
 fn projects_with_volumes<'a>(node: &'a Node, occupants: &'a [Occupant]) -> BTreeSet<&'a str> {
     let volumes = node.volumes().filter(|volume| !volume.is_shared);
     let projects = volumes.map(|volume| Labels(&volume.labels).get(labels::PROJECT));
-    let users = (occupants.iter()).filter(|user| user.node == node.address && user.has_volume);
+    let users =
+        (occupants.iter()).filter(|user| user.node == node.address && !user.volumes.is_empty());
     let projects = projects.chain(users.map(|user| user.project.as_str()));
     projects.filter(|project| !project.is_empty()).collect()
 }

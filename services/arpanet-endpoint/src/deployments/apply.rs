@@ -24,12 +24,14 @@ use crate::decisions::creation::Plan;
 use crate::decisions::replicas::{Differences, Goal};
 use crate::decisions::request::ContainerRequest;
 use crate::decisions::steps::Action;
+use crate::docker::labels;
 use crate::images::ClusterImage;
-
-use crate::model::{Member, NO_PREDECESSOR, Order, Place, temporary_name};
+use crate::model::{
+    AnyContainer, ContainerSummary, Member, NO_PREDECESSOR, Order, Place, ServiceId, temporary_name,
+};
 use crate::services::creation::{self, Created};
 use crate::services::replacement::driver::Driver;
-use crate::services::replacement::{listing, members, readiness};
+use crate::services::replacement::{groups, listing, members, readiness};
 use crate::services::{Services, ports, start};
 use crate::transport::{ClusterLock, Lease, Parameters, RETRY_INTERVAL};
 
@@ -198,6 +200,7 @@ impl Call {
     ) -> Result<()> {
         let inventories = &self.services.inventories;
         let observer = |member: &Member, action| self.report_step(member, action);
+        let _group_turn = self.take_turn_in_group(goal).await?;
         let mut driver = Driver::lock(inventories, self.template.service()).await?;
         driver.observer = Some(&observer);
         let members = self.settle(&mut driver).await?;
@@ -239,6 +242,22 @@ impl Call {
             .await
             .into_iter()
             .collect()
+    }
+
+    /// Waits until the other members of its group are ready, if the call replaces a container.
+    async fn take_turn_in_group(&self, goal: Goal<'_>) -> Result<Option<Lease>> {
+        let (inventories, service) = (&self.services.inventories, self.template.service());
+        let group = ServiceId::group(self.template.replica(1, goal.revision).labels(), "");
+        let is_own = |known: &ContainerSummary| known.unit() == service;
+        let is_outdated = |known: &ContainerSummary| {
+            is_own(known) && known.labels().get(label::REVISION) != goal.revision
+        };
+        match group.contains(labels::GROUP_MARK)
+            && inventories.site.nodes().containers().any(is_outdated)
+        {
+            true => Ok(groups::take_turn(inventories, &group, is_own).await?),
+            false => Ok(None),
+        }
     }
 
     /// Ends the deploy that an earlier call has left, and returns the containers of the service.

@@ -166,6 +166,15 @@ impl Container {
         images.map(|mount| mount["Name"].text()).collect()
     }
 
+    /// Returns a text that changes with each start of a container in a network. A list lacks the time of that start.
+    pub(crate) fn run(&self) -> String {
+        let mut endpoints = self.json["NetworkSettings"]["Networks"].entries();
+        let first = endpoints
+            .next()
+            .map(|(_, endpoint)| endpoint["EndpointID"].text());
+        first.unwrap_or_default().to_owned()
+    }
+
     /// Iterates over the names of its networks.
     pub(crate) fn networks(&self) -> impl Iterator<Item = &String> {
         let endpoints = self.json["NetworkSettings"]["Networks"].entries();

@@ -17,6 +17,8 @@ pub(crate) const ID: &str = "arpanet.placement.id";
 pub(crate) const NODE: &str = "arpanet.placement.node";
 /// Containers with the same value are spread over the nodes.
 pub(crate) const GROUP: &str = "arpanet.placement.group";
+/// Separates the project from the value of [`label::GROUP`] in that of [`GROUP`].
+pub(crate) const GROUP_MARK: &str = "/@";
 /// The fixed ports that the engine binds. Engines list only those of running containers.
 pub(crate) const PORTS: &str = "arpanet.placement.ports";
 /// The address of the home node of the container's project.
@@ -45,6 +47,8 @@ pub(crate) const COMPOSE_PREFIX: &str = "com.docker.compose.";
 pub(crate) const PROJECT: &str = "com.docker.compose.project";
 pub(crate) const SERVICE: &str = "com.docker.compose.service";
 pub(crate) const NUMBER: &str = "com.docker.compose.container-number";
+/// Marks the container of a `pre_start` hook.
+pub(crate) const HOOK: &str = "com.docker.compose.hook";
 /// The name of a volume or a network within its project.
 pub(crate) const VOLUME: &str = "com.docker.compose.volume";
 pub(crate) const NETWORK: &str = "com.docker.compose.network";
@@ -133,6 +137,11 @@ impl<'a> Labels<'a> {
 
     pub(crate) fn is_one_off(self) -> bool {
         self.get(ONE_OFF) == "True"
+    }
+
+    /// Returns the value of [`GROUP`] if the container was created with the label [`label::GROUP`]. An image cannot set that.
+    pub(crate) fn membership(self) -> Option<&'a str> {
+        Some(self.get(GROUP)).filter(|group| group.contains(GROUP_MARK))
     }
 
     /// Whether the service API has created a container. One that inherits the label from an image has another hash.

@@ -189,6 +189,18 @@ impl Settings {
         *self.json.field_mut("NetworkingConfig") = json!({"EndpointsConfig": endpoints});
     }
 
+    /// Removes its aliases in all networks.
+    pub(crate) fn remove_aliases(&mut self) {
+        let mut endpoints = self.endpoints();
+        for endpoint in endpoints
+            .values_mut()
+            .filter(|endpoint| endpoint.is_object())
+        {
+            *endpoint.field_mut("Aliases") = Value::Null;
+        }
+        *self.json.field_mut("NetworkingConfig") = json!({"EndpointsConfig": endpoints});
+    }
+
     /// Removes and returns all networks but that of the network mode. Before API 1.44, a creation can have only one.
     pub(crate) fn take_further_endpoints(&mut self) -> Endpoints {
         let mut further = self.endpoints();

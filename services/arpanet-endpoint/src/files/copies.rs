@@ -1,5 +1,6 @@
-//! The copies of files that the containers of this node mount. The labels of the containers name
-//! the originals, so the node stores no other state.
+//! The copies of files that the containers of this node mount. The labels of the containers name the originals.
+//!
+//! An engine follows the links on a mount's path when the container starts. So a copy stays with the files that they have led to then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -21,12 +22,13 @@ use super::tree::{ReadError, Tree};
 use crate::docker::{Container, labels};
 use crate::error::{Error, Fault, Result};
 use crate::inventory::{COPIES_DIRECTORY, Claims, Inventories};
+use crate::model::Capability;
 use crate::transport::{Engine, Selection, Site, peer_requests};
 
 peer_requests! {
-    /// Creates or updates the copies of a container. With `pending`, the container does not exist yet.
-    POST "files/copy" since MOVES: CopyFiles(pending: bool; files: CopiedFiles) -> ();
-    /// Returns an original, or `None` if it still has the version in the request.
+    /// Creates or updates the copies of a container. With `pending`, the container does not exist yet. If it `starts`, they follow changed links.
+    POST "files/copy" since MOVES: CopyFiles(pending: bool, starts: bool; files: CopiedFiles) -> ();
+    /// Returns an original, or `None` if it still has the version in the request, or no longer the location.
     POST "files/read" since MOVES: ReadFiles(; wanted: ReadRequest) -> Option<Tree>;
 }
 
@@ -117,8 +119,31 @@ impl Copies {
 #[derive(Debug, Default)]
 struct CopyState {
     versions: BTreeMap<usize, String>,
+    /// `None` until they are read from their file.
+    pins: Option<Pins>,
     /// The error that was last logged.
     error: Option<Error>,
+}
+
+/// The [locations](Original::location) of the originals at the start of a container. A file beside its copies has them.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct Pins {
+    /// See [`Container::run`]. Empty until the container has been seen running.
+    run: String,
+    locations: BTreeMap<usize, String>,
+}
+
+impl Pins {
+    const FILE: &str = "pins.json";
+
+    /// Follows a restart by the engine, as after a crash or a reboot.
+    fn enter_run(&mut self, run: String) {
+        if !self.run.is_empty() && self.run != run {
+            self.locations.clear();
+        }
+        self.run = run;
+    }
 }
 
 pub(crate) fn directory(site: &Site) -> PathBuf {
@@ -127,7 +152,7 @@ pub(crate) fn directory(site: &Site) -> PathBuf {
 
 /// Creates the copies for a new container on its node. [`settle`] must follow.
 pub(crate) async fn provide(target: &Engine, files: &CopiedFiles) -> Result<()> {
-    let copied = target.ask(CopyFiles::with(true, files)).await;
+    let copied = target.ask(CopyFiles::with(true, true, files)).await;
     // Clients would read the status 404 as a missing image, so each error becomes an internal one.
     copied.map_err(|error| error.with_fault(Fault::Internal))
 }
@@ -135,21 +160,26 @@ pub(crate) async fn provide(target: &Engine, files: &CopiedFiles) -> Result<()> 
 /// Ends the pending state that [`provide`] has begun. The node then removes the copies unless a
 /// container mounts them.
 pub(crate) async fn settle(target: &Engine, files: &CopiedFiles) {
-    let _ = target.ask(CopyFiles::with(false, files)).await;
+    let _ = target.ask(CopyFiles::with(false, false, files)).await;
 }
 
 /// Updates the copies of an inspected container, before an action that can read them. They stay as they are if an original is unreachable.
 ///
 /// # Errors
 /// Only if an original can no longer be copied. That prevents a start, but no other action.
-pub(crate) async fn refresh_on(site: &Site, engine: &Engine, container: &Container) -> Result<()> {
+pub(crate) async fn refresh_on(
+    site: &Site,
+    engine: &Engine,
+    container: &Container,
+    starts: bool,
+) -> Result<()> {
     let nodes = site.nodes();
     let directory = nodes.info(engine.node).and_then(|info| info.files.as_ref());
     let Some(files) = directory.and_then(|path| CopiedFiles::of(container, path)) else {
         return Ok(());
     };
     let hint = "docker compose up --force-recreate moves the container to the node of that path";
-    match engine.relay(CopyFiles::with(false, &files)).await {
+    match engine.relay(CopyFiles::with(false, starts, &files)).await {
         Err(error) if error.is_conflict() => Err(error.with_hint(hint)),
         _ => Ok(()),
     }
@@ -157,7 +187,11 @@ pub(crate) async fn refresh_on(site: &Site, engine: &Engine, container: &Contain
 
 /// Handles [`CopyFiles`].
 pub(crate) async fn update_on_request(copies: &Copies, request: CopyFiles) -> Result<()> {
-    let CopyFiles { pending, files } = request;
+    let CopyFiles {
+        pending,
+        starts,
+        files,
+    } = request;
     if !files.has_valid_id() {
         return Err(Error::invalid("the id of the copies is invalid"));
     }
@@ -165,21 +199,49 @@ pub(crate) async fn update_on_request(copies: &Copies, request: CopyFiles) -> Re
         true => copies.expect(&files.id),
         false => drop(copies.pending.lock().remove(&files.id)),
     }
-    let refreshed = refresh(copies, &files).await;
+    let refreshed = refresh(copies, &files, |pins| {
+        if starts {
+            *pins = Pins::default()
+        }
+    })
+    .await;
     copies.added.notify_one();
     refreshed
 }
 
 /// Updates the copies of a container. Continues after a failure, and returns the first error.
-async fn refresh(copies: &Copies, files: &CopiedFiles) -> Result<()> {
+async fn refresh(
+    copies: &Copies,
+    files: &CopiedFiles,
+    prepare: impl FnOnce(&mut Pins),
+) -> Result<()> {
     let states = &copies.states;
     let state = Arc::clone(states.lock().entry(files.id.clone()).or_default());
     let (mut state, nodes) = (state.lock().await, copies.site.nodes());
     let (source, mut result) = (nodes.live_engine(files.source)?, Ok(()));
+    let path = directory(&copies.site).join(&files.id).join(Pins::FILE);
+    let earlier = match state.pins.take() {
+        Some(pins) => pins,
+        None => serde_json::from_slice(&tokio::fs::read(&path).await.unwrap_or_default())
+            .unwrap_or_default(),
+    };
+    let mut pins = earlier.clone();
+    prepare(&mut pins);
     for (index, original) in files.originals.iter().enumerate() {
         let copy = files.path(&directory(&copies.site), index);
-        let version = state.versions.entry(index).or_default();
-        result = result.and(update(source, original, copy, version).await);
+        let (version, location) = (
+            state.versions.entry(index).or_default(),
+            pins.locations.entry(index).or_default(),
+        );
+        result = result.and(update(source, original, copy, version, location).await);
+    }
+    // A power cut can lose the file, but also ends the run to which it applies.
+    if pins == earlier
+        || tokio::fs::write(path, json!(pins).to_string())
+            .await
+            .is_ok()
+    {
+        state.pins = Some(pins);
     }
     let error = result.clone().err();
     if let Some(error) = &error
@@ -196,16 +258,23 @@ async fn update(
     original: &Original,
     copy: PathBuf,
     version: &mut String,
+    location: &mut String,
 ) -> Result<()> {
+    // Only a reply with files has the location.
+    if location.is_empty() && source.capability >= Capability::KEEPERS {
+        version.clear();
+    }
     let call = ReadFiles::with(&ReadRequest {
         original: original.clone(),
         version: version.clone(),
+        location: location.clone(),
     });
     let read = timeout(READ_TIMEOUT, source.ask(call)).await;
     let Some(tree) = read.map_err(|error| source.unreachable(&error))?? else {
         return Ok(());
     };
     version.clear();
+    location.clone_from(&tree.location);
     *version = write(tree, copy, original).await?;
     Ok(())
 }
@@ -267,8 +336,8 @@ async fn maintain(
         let state = states.get(&files.id);
         let is_busy = state.is_some_and(|state| state.try_lock().is_err());
         if container.is_running() && !is_busy {
-            let shared = Arc::clone(copies);
-            let update = async move { refresh(&shared, &files).await };
+            let (shared, run) = (Arc::clone(copies), container.run());
+            let update = async move { refresh(&shared, &files, |pins| pins.enter_run(run)).await };
             copies.site.spawn(update);
         }
     }
@@ -282,6 +351,8 @@ async fn maintain(
 pub(crate) struct ReadRequest {
     original: Original,
     version: String,
+    #[serde(default)]
+    location: String,
 }
 
 /// Handles [`ReadFiles`].
@@ -289,13 +360,28 @@ pub(crate) struct ReadRequest {
 /// # Errors
 /// A conflict if the original can no longer be copied, and [`Fault::NotFound`] if it is missing or changing.
 pub(crate) async fn read_original(site: &Site, wanted: ReadRequest) -> Result<Option<Tree>> {
-    let ReadRequest { original, version } = wanted;
+    let ReadRequest {
+        original,
+        version,
+        location: pinned,
+    } = wanted;
     let root = site.host.root().await;
     let root = root.ok_or_else(|| Error::unavailable("the Docker engine does not respond"))?;
     let path = original.path.display().to_string();
-    let read = move || match original.check(&root)? {
-        current if current == version && !version.is_empty() => Ok(None),
-        _ => original.read(&root).map(Some),
+    let read = move || {
+        let location = original.location(&root)?;
+        if !pinned.is_empty() && location != pinned {
+            return Ok(None);
+        }
+        match original.check(&root)? {
+            current if current == version && !version.is_empty() => Ok(None),
+            _ => {
+                let mut tree = original.read(&root)?;
+                let is_unchanged = original.location(&root)? == location;
+                tree.location = location;
+                Ok(Some(tree).filter(|_| is_unchanged || pinned.is_empty()))
+            }
+        }
     };
     run_blocking(move || Ok(read())).await?.map_err(|error| {
         let fault = match &error {

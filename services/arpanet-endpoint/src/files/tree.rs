@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{
     DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown, lchown, symlink,
 };
@@ -66,6 +66,9 @@ pub(crate) struct Tree {
     /// A text that changes with each change of the files. It is empty if a further change could go
     /// unnoticed.
     pub(super) version: String,
+    /// See [`Original::location`]. Empty from version 0.1.3.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) location: String,
     /// The files, each directory before its content. The first entry is the root, whose path is
     /// empty.
     entries: Vec<Entry>,
@@ -103,6 +106,13 @@ impl Original {
         self.walk(root, false).map(|tree| tree.version)
     }
 
+    /// Returns a text that changes when a link on the path gets another target, as `current` does with each release.
+    pub(super) fn location(&self, root: &Path) -> io::Result<String> {
+        let opened = open_in_root(root, &self.path, OFlags::PATH)?;
+        let resolved = fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd()))?;
+        Ok(format!("{:x}", stable_hash(&resolved.to_string_lossy())))
+    }
+
     pub(super) fn read(&self, root: &Path) -> Result<Tree, ReadError> {
         self.walk(root, true)
     }
@@ -119,6 +129,7 @@ impl Original {
         let version = (!walk.is_recent).then(|| format!("{:x}", stable_hash(&walk.changes)));
         Ok(Tree {
             version: version.unwrap_or_default(),
+            location: String::new(),
             entries: walk.entries,
         })
     }

@@ -4,7 +4,7 @@ use super::local::{self, Overlap};
 use super::lookup::{ClusterImage, ClusterTags, ImageCopy, is_same, resolve};
 use super::tags::is_digest;
 use super::transfer::{Consignment, Report};
-use super::{Compare, ImageCatalog, InspectImage, SendImage, origin, registry};
+use super::{Compare, ImageCatalog, InspectImage, SendImage, made, origin, registry};
 use crate::error::{Error, Fault, Result};
 use crate::transport::{ClusterLock, Engine, JsonLines};
 
@@ -57,6 +57,9 @@ impl ImageCatalog {
         let source = ImageCopy { engine, local };
         let architecture = &source.local.content.architecture;
         let delivered = send_from(&source, target, architecture, &|_, _| {}).await??;
+        if delivered.bytes > 0 {
+            made::note_on(target, &delivered.local_id, None).await;
+        }
         Ok(delivered.local_id)
     }
 
@@ -106,7 +109,18 @@ pub(crate) async fn copy(
         None if image.is_portable() => {
             let lock = ClusterLock::Image(name.clone(), target.node);
             let lock = catalog.site.lock(lock).await?;
-            (Some(lock), delivery.run().await?)
+            let delivered = delivery.run().await?;
+            // In the containerd store, a further variant joins an image that the engine has.
+            if delivered.bytes > 0 && image.local_on(target.node).is_none() {
+                let original = image.copies.iter().find(|copy| !copy.local.is_made_copy);
+                made::note_on(
+                    target,
+                    &delivered.local_id,
+                    original.map(|copy| copy.engine.node),
+                )
+                .await;
+            }
+            (Some(lock), delivered)
         }
         None => {
             let message = format!("{name} is no tag, so the image cannot be copied");

@@ -38,14 +38,7 @@ async fn tag_used_images(engine: &Engine) -> Result<bool> {
     if !store::is_containerd(&engine.get("/info").await?) {
         return Ok(false);
     }
-    let containers = engine.containers(Selection::All).await?;
-    let mut used = BTreeSet::new();
-    for container in &containers {
-        used.insert(container.image_id().to_owned());
-        for name in container.mounted_images() {
-            used.extend(engine.image_id(name).await);
-        }
-    }
+    let used = used_images(engine).await?;
     for image in engine.get("/images/json").await?.items() {
         let id = image["Id"].text();
         let tag = format!("{PREFIX}{:.12}", id.trim_start_matches("sha256:"));
@@ -56,6 +49,19 @@ async fn tag_used_images(engine: &Engine) -> Result<bool> {
         }
     }
     Ok(true)
+}
+
+/// Returns the ids of the images that the containers of an engine run or mount, also stopped ones and keepers.
+pub(crate) async fn used_images(engine: &Engine) -> Result<BTreeSet<String>> {
+    let containers = engine.containers(Selection::All).await?;
+    let mut used = BTreeSet::new();
+    for container in &containers {
+        used.insert(container.image_id().to_owned());
+        for name in container.mounted_images() {
+            used.extend(engine.image_id(name).await);
+        }
+    }
+    Ok(used)
 }
 
 /// Removes the second tags as soon as no build runs, also those that an earlier agent has left.

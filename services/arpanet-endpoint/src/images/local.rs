@@ -97,6 +97,9 @@ pub(crate) struct LocalImage {
     /// Whether the node is sending the image, or still has its export.
     #[serde(default)]
     pub(crate) is_exported: bool,
+    /// Whether its node removes it when nothing needs it; see [`made`](super::made).
+    #[serde(default)]
+    pub(crate) is_made_copy: bool,
 }
 
 impl LocalImage {
@@ -166,7 +169,9 @@ pub(crate) async fn inspect(catalog: &ImageCatalog, name: &str) -> Result<LocalI
     let mut other_ids = table.local_ids(&identity.id);
     other_ids.retain(|id| *id != local_id);
     let has_credentials = |digest: &String| catalog.credentials.get(digest).is_some();
+    catalog.reservations.add(local_id);
     Ok(LocalImage {
+        is_made_copy: table.copies.contains_key(local_id),
         local_id: local_id.to_owned(),
         tagged: tagging.map(|tag| tag.tagging.time),
         is_alias,
@@ -207,6 +212,7 @@ async fn record(tags: &Tags, table: &mut TagTable, image: &Value, repeated: Opti
                 origins.remove(&name);
             }
             table.set(&name, local_id, tagging);
+            table.copies.remove(local_id);
         }
     }
     tags.store(table).await;
@@ -222,6 +228,7 @@ async fn reconcile(catalog: &ImageCatalog, table: &mut TagTable) -> Result<()> {
     table.reconcile(&actual);
     let exists = |local_id: &str| list.items().iter().any(|image| image["Id"] == local_id);
     table.origins.retain(|local_id, _| exists(local_id));
+    table.copies.retain(|local_id, _| exists(local_id));
     catalog.tags.store(table).await;
     Ok(())
 }
@@ -244,12 +251,23 @@ pub(crate) async fn on_event(catalog: &ImageCatalog, event: Option<&Value>) {
         "load" | "import" => String::new(),
         "delete" => {
             table.tags.retain(|_, tag| tag.local_id != subject);
+            table.copies.remove(subject);
             return drop(table.origins.remove(subject));
         }
         _ => return,
     };
     if let Ok(image) = inspect_in_engine(catalog, subject).await {
         let time = event["timeNano"].as_u64().unwrap_or_default();
+        // The events of a copy precede the note of its arrival, except those of its tags.
+        let local_id = image["Id"].text();
+        if action != "tag"
+            && table
+                .copies
+                .get(local_id)
+                .is_some_and(|copy| time > copy.arrived)
+        {
+            table.copies.remove(local_id);
+        }
         let before = table.tags.get(&name).cloned();
         record(&catalog.tags, &mut table, &image, Some((&name, time))).await;
         if table.tags.get(&name) != before.as_ref() {
@@ -341,6 +359,7 @@ pub(crate) async fn compare(catalog: &ImageCatalog, wanted: &Content) -> Result<
         let shared = pairs.take_while(|(layer, wanted)| layer == wanted).count();
         overlap.layers = overlap.layers.max(shared);
         if content == *wanted && content.is_known() {
+            catalog.reservations.add(image["Id"].text());
             overlap.equal_id = Some(image["Id"].text().to_owned());
             break;
         }

@@ -20,6 +20,7 @@ pub mod fuzzing;
 pub(crate) mod holds;
 pub(crate) mod local;
 pub(crate) mod lookup;
+pub(crate) mod made;
 pub(crate) mod origin;
 pub(crate) mod registry;
 mod store;
@@ -54,6 +55,8 @@ peer_requests! {
     POST "images/compare" since ENDPOINT: Compare(; content: Content) -> Overlap;
     /// Makes the node send an image to another one. Each line of the reply is a [`transfer::Report`].
     POST "images/send" since ENDPOINT: SendImage(; order: Consignment) -> Streamed;
+    /// Records that the `image` with this id on the node's engine is a [copy](made) of one on the node `original`.
+    POST "images/copied" since KEEPERS: NoteCopy(image: String, original: Option<NodeAddr>) -> ();
     /// Returns the ids by which clients know images of the node's engine.
     POST "images/identify" since MOVES: Identify(; names: LocalNames) -> Vec<Identity>;
     /// Stores the identity of the original for a copy.
@@ -71,6 +74,7 @@ peer_requests! {
 pub(crate) struct ImageCatalog {
     pub(crate) site: Arc<Site>,
     pub(crate) tags: Tags,
+    pub(crate) reservations: made::Reservations,
     exports: Exports,
     recent: RecentLookups,
     credentials: Credentials,
@@ -82,6 +86,7 @@ impl ImageCatalog {
     pub(crate) async fn open(site: Arc<Site>) -> arpanet_core::Result<Arc<Self>> {
         let catalog = Arc::new(Self {
             tags: Tags::open(site.config.state_dir.join("endpoint-tags.json")).await?,
+            reservations: made::Reservations::default(),
             exports: Exports::default(),
             recent: RecentLookups::default(),
             credentials: Credentials::default(),

@@ -11,6 +11,7 @@ use arpanet_core::blocking::PersistedValue;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, MutexGuard};
 
+use super::made::MadeCopy;
 use super::origin::{Identity, Origin};
 use crate::transport::state_file;
 
@@ -49,6 +50,9 @@ pub(crate) struct TagTable {
     /// moved.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) origins: BTreeMap<String, BTreeMap<String, Origin>>,
+    /// The images that only the endpoint has brought to this engine, by their ids there.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) copies: BTreeMap<String, MadeCopy>,
     /// Whether the table has been compared with the engine since the start.
     #[serde(skip)]
     pub(crate) is_current: bool,
@@ -128,6 +132,7 @@ impl TagTable {
                     id: self.reported_id(local_id).to_owned(),
                 };
                 self.set(name, local_id, tagging);
+                self.copies.remove(*local_id);
             }
         }
         self.tags.retain(|name, _| actual.contains_key(name));
@@ -170,6 +175,7 @@ impl Tags {
         let change = self.stored.change(|stored| {
             stored.tags.clone_from(&table.tags);
             stored.origins.clone_from(&table.origins);
+            stored.copies.clone_from(&table.copies);
         });
         if let Err(error) = change.await {
             tracing::warn!(%error, "could not store the times of image tags");
@@ -193,7 +199,8 @@ impl Tags {
     }
 }
 
-fn now() -> u64 {
+/// Returns the nanoseconds since 1970.
+pub(crate) fn now() -> u64 {
     let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     elapsed.as_nanos().try_into().unwrap_or(u64::MAX)
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::application::{
-    ApplicationService, Applications, Cause, Deploy, DeployKind, DeployState, Duplicate,
-    DuplicateKind, ServiceContainer, ServingState,
+    ApplicationService, Applications, Cause, CrowdedGroup, Deploy, DeployKind, DeployState,
+    Duplicate, DuplicateKind, ServiceContainer, ServingState,
 };
 use arpanet_core::relocation::{FailoverObstacle, ProtectedContainer};
 use arpanet_core::{Cluster, NodeAddr};
@@ -236,6 +236,7 @@ fn summarize(
         entries.push(Entry::new(node, container, condition));
     }
     applications.duplicates.extend(duplicate_names(&entries));
+    applications.crowded_groups = crowded_groups(&entries);
     let inventories = Vec::from_iter(members.iter().map(|member| member.inventory));
     for vanished in vanished::unsettled_in(&inventories) {
         let cause = match vanished.is_given_up {
@@ -387,6 +388,35 @@ fn duplicate_names(entries: &[Entry<'_>]) -> Vec<Duplicate> {
         Duplicate::new(DuplicateKind::Name, copies.collect())
     };
     by_name.into_iter().map(describe).collect()
+}
+
+fn crowded_groups(entries: &[Entry<'_>]) -> Vec<CrowdedGroup> {
+    let mut by_place = BTreeMap::<_, BTreeSet<_>>::new();
+    for Entry {
+        node,
+        container,
+        condition,
+    } in entries
+    {
+        if let Some(group) = container.labels().membership()
+            && container.place() == Place::Current
+            && condition.state.is_expected()
+        {
+            by_place
+                .entry((group, *node))
+                .or_default()
+                .insert(container.name.clone());
+        }
+    }
+    let crowded = by_place.into_iter().filter(|(_, names)| names.len() > 1);
+    Vec::from_iter(crowded.filter_map(|((group, node), names)| {
+        let (_, name) = group.split_once(labels::GROUP_MARK)?;
+        Some(CrowdedGroup::new(
+            node,
+            name.to_owned(),
+            Vec::from_iter(names),
+        ))
+    }))
 }
 
 fn duplicate_volumes(members: &[Source<'_>], transfers: &Transfers) -> Vec<Duplicate> {

@@ -19,16 +19,35 @@ peer_requests! {
     GET "last-seen" since KEEPERS: ListLastSeen() -> Vec<Value>;
 }
 
-/// The entries by their ids. As texts, they need much less memory.
+/// The entries by their ids.
 #[derive(Debug, Default)]
-pub(super) struct LastSeen(BTreeMap<String, Box<str>>);
+pub(super) struct LastSeen(BTreeMap<String, Entry>);
+
+#[derive(Debug)]
+struct Entry {
+    image_id: String,
+    /// As a text, it needs much less memory.
+    listed: Box<str>,
+}
 
 impl LastSeen {
+    pub(super) fn get(&self, id: &str) -> Option<Container> {
+        serde_json::from_str(&self.0.get(id)?.listed)
+            .ok()
+            .map(Container::new)
+    }
+
     /// Replaces the containers that a list has requested by those that it has returned.
     pub(super) fn update(&mut self, was_requested: impl Fn(&String) -> bool, list: &[Container]) {
         self.0.retain(|id, _| !was_requested(id));
-        let entry = |listed: &Container| (listed.id().to_owned(), listed.json.to_string().into());
-        self.0.extend(list.iter().map(entry));
+        for container in list {
+            let (image_id, listed) = (
+                container.image_id().to_owned(),
+                container.json.to_string().into(),
+            );
+            self.0
+                .insert(container.id().to_owned(), Entry { image_id, listed });
+        }
     }
 }
 
@@ -48,10 +67,23 @@ impl Inventories {
         self.last_seen.lock().0.keys().cloned().collect()
     }
 
+    /// Returns the ids of the images of these containers.
+    pub(crate) fn listed_images(&self) -> BTreeSet<String> {
+        let entries = self.last_seen.lock();
+        entries
+            .0
+            .values()
+            .map(|entry| entry.image_id.clone())
+            .collect()
+    }
+
     /// Handles [`ListLastSeen`].
     pub(crate) fn last_seen(&self) -> Vec<Value> {
         let entries = self.last_seen.lock();
-        let parsed = entries.0.values().map(|text| serde_json::from_str(text));
+        let parsed = entries
+            .0
+            .values()
+            .map(|entry| serde_json::from_str(&entry.listed));
         parsed.flatten().collect()
     }
 }

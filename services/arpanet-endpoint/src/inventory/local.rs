@@ -82,7 +82,7 @@ pub(super) struct LocalInventory {
     pub(super) newly_vanished: Vec<Vanished>,
     /// The times of stop commands by container. They are stored, because a container can end long
     /// after its stop command.
-    stops: BTreeMap<String, i64>,
+    pub(super) stops: BTreeMap<String, i64>,
     unstarted: BTreeMap<String, Unstarted>,
     /// The running containers that are published as restarting.
     looping: BTreeSet<String>,
@@ -137,11 +137,18 @@ impl LocalInventory {
         }
         let known = self.inventory.containers.values();
         let named = known.filter(|container| changes.container_names.contains(&container.name));
-        let named_ids = named.map(|container| container.id.clone());
-        changes.container_ids.extend(named_ids);
+        // The engine does not know the checks of the cluster logic, so its last entry of a running container still holds.
+        let mut unchanged = Vec::new();
+        for container in named {
+            let entry = inventories.last_seen.lock().get(&container.id);
+            if changes.container_ids.insert(container.id.clone()) {
+                unchanged.extend(entry.filter(Container::is_running));
+            }
+        }
         changes.all_containers |= changes.container_ids.len() > MAX_LISTED_IDS;
         if changes.all_containers || !changes.container_ids.is_empty() {
-            self.update_containers(inventories, &changes).await?;
+            self.update_containers(inventories, &changes, unchanged)
+                .await?;
         }
         if changes.paths {
             self.release_paths(inventories).await;
@@ -154,10 +161,12 @@ impl LocalInventory {
         Ok(())
     }
 
+    /// `unchanged` has the entries that the engine need not list again.
     async fn update_containers(
         &mut self,
         inventories: &Inventories,
         changes: &Changes,
+        unchanged: Vec<Container>,
     ) -> Result<()> {
         let is_running = |id: &&String| {
             let container = self.inventory.containers.get(*id);
@@ -175,14 +184,15 @@ impl LocalInventory {
                 );
             }
         }
-        let (engine, ids) = (
+        let (engine, mut ids) = (
             &inventories.site.local,
             &changes.container_ids - &changes.removed,
         );
+        ids.retain(|id| unchanged.iter().all(|entry| entry.id() != id));
         let mut list = match changes.all_containers {
             true => engine.containers(Selection::All).await?,
-            false if ids.is_empty() => Vec::new(),
-            false => engine.containers(Selection::Ids(&ids)).await?,
+            false if ids.is_empty() => unchanged,
+            false => [unchanged, engine.containers(Selection::Ids(&ids)).await?].concat(),
         };
         list.retain(|listed| !listed.is_keeper());
         (inventories.last_seen.lock()).update(|id| changes.concerns(id), &list);

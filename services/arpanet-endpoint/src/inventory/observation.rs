@@ -24,7 +24,8 @@ const OMITTED_LABELS: [&str; 7] = [
     label::PLACEMENT, label::CHECK, label::FORMER_ADDRESSES, labels::GENERATION, labels::SPEC, labels::FILES, labels::REQUEST,
 ];
 /// The labels that a summary keeps first, beside those of the placement.
-const NEEDED_LABELS: [&str; 6] = [
+const NEEDED_LABELS: [&str; 7] = [
+    label::UNHEALTHY,
     label::REVISION,
     label::SERVICE,
     label::INGRESS,

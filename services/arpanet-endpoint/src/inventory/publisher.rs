@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use serde_json::Value;
+use time::OffsetDateTime;
 use tokio::sync::Notify;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{sleep, timeout};
@@ -18,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::local::{Changes, LocalInventory};
 use super::records::{self, INDEX_KEY};
 use super::{Inventories, StoredState};
-use crate::docker::{ApiVersion, ApiVersions, Json, Labels, is_anonymous, labels};
+use crate::docker::{ApiVersion, ApiVersions, Container, Json, Labels, is_anonymous, labels};
 use crate::error::{Error, Result};
 use crate::images::{ImageCatalog, local};
 use crate::model::{Capability, EngineInfo, Inventory, Protection, ServiceId};
@@ -336,6 +337,17 @@ impl Inventories {
             ..Changes::default()
         };
         refresh(self, changes).await
+    }
+
+    /// Whether a client has sent a stop command to a running container of this node, which it has not obeyed yet.
+    pub(crate) async fn is_stopping(&self, inspected: &Container) -> bool {
+        let (local, id) = (self.local.lock().await, inspected.id());
+        let queued = self.queue.changes.lock().stops.get(id).copied();
+        let stopped_at = queued.max(local.stops.get(id).copied()).map(i128::from);
+        stopped_at
+            > inspected
+                .started_at()
+                .map(OffsetDateTime::unix_timestamp_nanos)
     }
 
     /// Publishes that this node has just removed a container from its engine.

@@ -70,10 +70,10 @@ pub(crate) async fn keep(
             prunable.insert(name, volume.json["Labels"].take());
         }
     }
-    let content = json!([image, Vec::from_iter(prunable.keys())]).to_string();
+
     let keeper = Keeper {
         engine: &site.local,
-        name: format!("{}{:014x}", labels::KEEPER_PREFIX, stable_hash(&content)),
+        name: name_of(image, &Vec::from_iter(prunable.keys().copied())),
         image,
         volumes: prunable,
         program: install_program(site, executable).await?,
@@ -95,6 +95,16 @@ pub(crate) async fn keep(
     let names = keeper.volumes.keys().map(|name| (*name).to_owned());
     let add = |claim: &mut Claim| claim.volumes.extend(names);
     inventories.claims.change(owner, add).await
+}
+
+fn name_of(image: Option<&str>, volumes: &[&str]) -> String {
+    let content = json!([image, volumes]).to_string();
+    format!("{}{:014x}", labels::KEEPER_PREFIX, stable_hash(&content))
+}
+
+/// Whether an owner keeps the image with this id, without any volume.
+pub(crate) fn keeps_image(inventories: &Inventories, id: &str) -> bool {
+    inventories.claims.owners_of(&name_of(Some(id), &[])) > 0
 }
 
 /// Returns the path of the program on the host.

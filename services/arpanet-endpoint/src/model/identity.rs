@@ -59,8 +59,16 @@ impl ServiceId {
         Self::declared(labels).map_or_else(|| name.to_owned(), |service| service.to_string())
     }
 
-    /// Returns the name of the containers that are spread over the nodes together. Without a service, that is the name of their image.
+    /// Returns the name of the containers that are spread over the nodes together. That is the name of their [`label::GROUP`], of their service, or else of their image.
     pub(crate) fn group(labels: Labels<'_>, image: &str) -> String {
+        let name = labels.setting(label::GROUP).to_lowercase();
+        if !name.is_empty() && !labels.is_one_off() {
+            return format!(
+                "{}{}{name}",
+                labels.get(labels::PROJECT),
+                labels::GROUP_MARK
+            );
+        }
         match Self::declared(labels).unwrap_or_else(|| Self::of("", labels)) {
             Self::Single(_) => image.to_owned(),
             service => service.to_string(),

@@ -18,7 +18,7 @@ pub(crate) enum Order {
     Deploy,
     /// The same without a running predecessor, so that a rollback only removes it.
     DeployAdded,
-    /// All predecessors of an `apply` stop before its first successor starts.
+    /// Its predecessor stops when its start is due. For an `apply`, that holds for all replicas at once.
     DeployStopFirst,
     /// The same for a container with data. After its start, it is never rolled back, because it can have converted that data.
     DeployOnData,
@@ -96,6 +96,8 @@ pub(crate) struct Member {
     pub(crate) revision: String,
     /// See [`Labels::is_applied`].
     pub(crate) is_applied: bool,
+    /// Whether it has a [membership](Labels::membership).
+    pub(crate) is_in_group: bool,
     pub(crate) former_addresses: Vec<AppAddr>,
     pub(crate) has_started: bool,
     pub(crate) is_running: bool,
@@ -138,6 +140,7 @@ impl Member {
             generation: container.generation().unwrap_or_default(),
             revision: container.labels().get(labels::CONFIG_HASH).to_owned(),
             is_applied: container.labels().is_applied(),
+            is_in_group: container.labels().membership().is_some(),
             former_addresses: addresses::of_label(container.labels()),
             has_started: container.is_running(),
             is_running: container.is_running(),

@@ -10,6 +10,10 @@ use crate::error::{Error, Result};
 
 pub(crate) const START_FIRST: &str = "start-first";
 pub(crate) const STOP_FIRST: &str = "stop-first";
+pub(crate) const IGNORE_HEALTH: &str = "ignore";
+/// The time for which a container with `arpanet.unhealthy=restart` can be unhealthy.
+const RESTART_DELAY: Duration = Duration::from_secs(60);
+const MAX_GROUP_CHARACTERS: usize = 63;
 
 /// Returns the meaning of a label's value, or `None` without a value. `values` has the meanings; the hint names the first two.
 fn choose(labels: Labels<'_>, name: &str, values: &[(&str, bool)]) -> Result<Option<bool>> {
@@ -71,11 +75,44 @@ pub(crate) fn update_timeout(labels: Labels<'_>) -> Result<Option<Duration>> {
     Ok(parsed.transpose().map_err(|error| error.context(context))?)
 }
 
+/// Reads `arpanet.unhealthy`. Returns the time after which an unhealthy container is restarted.
+pub(crate) fn restart_delay(labels: Labels<'_>) -> Result<Option<Duration>> {
+    let (name, text) = (label::UNHEALTHY, labels.setting(label::UNHEALTHY));
+    let message = || format!("{text:?} is not a valid value of {name}");
+    let normal = text.to_lowercase();
+    match normal
+        .split_once(':')
+        .map_or((&*normal, None), |(verb, time)| (verb.trim(), Some(time)))
+    {
+        ("" | IGNORE_HEALTH, None) => Ok(None),
+        ("restart", None) => Ok(Some(RESTART_DELAY)),
+        ("restart", Some(time)) => {
+            let parsed = label::parse_duration(time.trim());
+            Ok(Some(parsed.map_err(|error| error.context(message()))?))
+        }
+        _ => Err(Error::invalid(message()).with_hint("use restart, restart:10m or ignore")),
+    }
+}
+
+fn validate_group(labels: Labels<'_>) -> Result<()> {
+    let (name, text) = (label::GROUP, labels.setting(label::GROUP));
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if text.len() <= MAX_GROUP_CHARACTERS && text.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    let error = Error::invalid(format!("{text:?} is not a valid value of {name}"));
+    Err(error.with_hint(format!(
+        "use one name of at most {MAX_GROUP_CHARACTERS} letters, digits, -, _ and dots"
+    )))
+}
+
 /// Fails for the first of these labels that has an invalid value.
 pub(crate) fn validate(labels: Labels<'_>) -> Result<()> {
     keeps_engine_socket(labels)?;
     is_disposable(labels)?;
     update_timeout(labels)?;
+    restart_delay(labels)?;
+    validate_group(labels)?;
     fails_over(labels)?;
     starts_first(labels).map(drop)
 }

@@ -27,7 +27,7 @@ peer_requests! {
 pub(crate) struct StoredRequest {
     pub(super) version: Option<ApiVersion>,
     pub(super) settings: Settings,
-    /// The ids of the images that the settings name. The container's node adds them.
+    /// The ids of the images that the settings name. The container's node adds those that are missing.
     #[serde(default)]
     pub(super) images: BTreeMap<String, String>,
 }
@@ -36,6 +36,7 @@ pub(crate) struct StoredRequest {
 pub(crate) async fn remember(site: &Site, key: &str, mut request: StoredRequest) -> Result<()> {
     let mut names = request.settings.mounted_images();
     names.insert(request.settings.image().to_owned());
+    names.retain(|name| !request.images.contains_key(name));
     for name in names {
         let id = site.local.image_id(&name).await?;
         request.images.insert(name, id);
@@ -69,6 +70,8 @@ pub(super) struct Blueprint<'a> {
     pub(super) name: &'a str,
     pub(super) parameters: &'a Parameters,
     pub(super) settings: &'a Settings,
+    /// The id of its image on its node, if that is known.
+    pub(super) image_id: Option<&'a str>,
     /// Only a container of this node can get uploads.
     pub(super) uploads: &'a [Upload],
 }
@@ -116,7 +119,10 @@ impl Blueprint<'_> {
         let request = StoredRequest {
             version: self.parameters.version,
             settings: self.settings.clone(),
-            images: BTreeMap::new(),
+            images: BTreeMap::from_iter(
+                self.image_id
+                    .map(|id| (self.settings.image().to_owned(), id.to_owned())),
+            ),
         };
         if self.purpose != Purpose::Restoration {
             let key = self.settings.labels().get(labels::ID);

@@ -170,6 +170,11 @@ async fn apply(
         name: &plan.name,
         parameters: &survey.request.parameters,
         settings: &plan.settings,
+        image_id: (survey
+            .image
+            .local_on(target.node)
+            .filter(|local| local.content == survey.image.latest.content))
+        .map(|local| &*local.local_id),
         uploads: &[],
     };
     let create = async {

@@ -256,7 +256,8 @@ async fn describe_resident(
         can_overlap: emigrant.can_overlap(ports),
         obstacle: checked.err().or(volume_obstacle),
         // A planner of version 0.1.3 does not know `is_single`.
-        starts_first: requested_order(labels).or(is_single.then_some(false)),
+        starts_first: requested_order(labels)
+            .or((is_single || labels.membership().is_some()).then_some(false)),
         project: labels.get(labels::PROJECT).to_owned(),
         has_volumes: !mounts.is_empty(),
         volumes: Vec::from_iter(volumes.iter().map(|volume| volume.name().to_owned())),

@@ -9,12 +9,14 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::Services;
+use super::image_copies::ImageCopies;
 use super::relocation::deputies::Deputies;
 use super::relocation::failover::Failover;
 use super::relocation::standby::Standby;
 use super::relocation::transfer::arrivals::Arrivals;
 use super::removals::PendingRemovals;
 use super::replacement::upkeep::Upkeep;
+use super::restarts::Restarts;
 use super::spares::Spares;
 use super::stops::PendingStops;
 use super::sweep::Sweep;
@@ -25,8 +27,10 @@ pub(super) enum Wake {
     After(Duration),
     /// When any node or its inventory changes, or else after this time.
     AtChange(Option<Duration>),
-    /// When the inventory or a spare of this node changes, or else after this time.
+    /// When the inventory of this node changes, or else after this time.
     AtLocalChange(Option<Duration>),
+    /// The same, and also when a spare changes. Only one duty can use this.
+    AtSpareChange(Option<Duration>),
 }
 
 pub(super) trait Duty: Default + Send + 'static {
@@ -47,6 +51,8 @@ pub(super) fn start(services: &Arc<Services>) {
     run::<Standby>(services);
     run::<Failover>(services);
     run::<Arrivals>(services);
+    run::<Restarts>(services);
+    run::<ImageCopies>(services);
     run::<Sweep>(services);
 }
 
@@ -58,15 +64,16 @@ fn run<D: Duty>(services: &Arc<Services>) {
         duty.prepare(&shared).await;
         loop {
             let inventory = site.inventory();
-            match duty.pass(&shared).await {
+            let wake = duty.pass(&shared).await;
+match wake {
                 Wake::After(time) => sleep(time).await,
                 Wake::AtChange(limit) => tokio::select! {
                     _ = changes.changed() => {}
                     () = sleep(limit.unwrap_or_default()), if limit.is_some() => {}
                 },
-                Wake::AtLocalChange(limit) => tokio::select! {
+                Wake::AtLocalChange(limit) | Wake::AtSpareChange(limit) => tokio::select! {
                     () = async { while site.inventory() == inventory && changes.changed().await.is_ok() {} } => {}
-                    () = shared.inventories.spares_changed.notified() => {}
+                    () = shared.inventories.spares_changed.notified(), if matches!(wake, Wake::AtSpareChange(_)) => {}
                     () = sleep(limit.unwrap_or_default()), if limit.is_some() => {}
                 },
             }

@@ -44,7 +44,7 @@ pub(crate) async fn remove(inventories: Arc<Inventories>, request: Remove) -> Re
     site.local.remove_in_engine(&container, options).await?;
     inventories.note_removal(id);
     // A full disk must not fail a removal. The reconciler repeats these steps.
-    let _ = spares::discard(&inventories, key).await;
+    let _ = spares::release(&inventories, key).await;
     if let Some((node, known)) = nodes.container(id) {
         // A prune is no command for a container that should run.
         let _ = match options.is_prune && known.state().is_expected() {

@@ -79,17 +79,24 @@ pub(crate) async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
 
 /// Ends the protection of a container. The caller holds its [lock](LocalLock::Spare).
 pub(super) async fn discard(inventories: &Inventories, key: &str) -> Result<()> {
-    if inventories.claims.has_spare(key) {
-        store::remove(&inventories.site, Stored::Spare, key).await?;
-        keepers::release(inventories, &Owner::Spare(key.to_owned())).await?;
-        // The inventory has kept the container, also if it is missing.
-        if let Some(known) =
+    // The inventory has kept the container, also if it is missing.
+    if release(inventories, key).await?
+        && let Some(known) =
             summary(&inventories.site, key).filter(|known| !inventories.lists(&known.id))
-        {
-            inventories.publish_removal(&known.id).await?;
-        }
+    {
+        inventories.refresh_containers(&[&known.id]).await?;
     }
     Ok(())
+}
+
+/// Same as [`discard`], for a caller that updates the inventory itself. Returns whether the container had a spare.
+pub(super) async fn release(inventories: &Inventories, key: &str) -> Result<bool> {
+    let has_spare = inventories.claims.has_spare(key);
+    if has_spare {
+        store::remove(&inventories.site, Stored::Spare, key).await?;
+        keepers::release(inventories, &Owner::Spare(key.to_owned())).await?;
+    }
+    Ok(has_spare)
 }
 
 /// Ends the protection of a container, and returns it as listed, if it exists.
@@ -193,10 +200,14 @@ fn summary(site: &Site, key: &str) -> Option<ContainerSummary> {
     containers.find(|known| known.key() == key).cloned()
 }
 
-/// Ends the protection of a successor that runs under its name. The inventory suffices for this usual end of a spare.
-async fn has_taken_over(inventories: &Inventories, key: &str) -> Result<bool> {
+/// Ends the protection of a successor that runs under its name. The inventory suffices for this usual end of a spare. Returns whether it has ended.
+async fn end_after_handover(inventories: &Inventories, key: &str) -> Result<bool> {
     let site = &inventories.site;
     let _lock = site.lock_locally(LocalLock::Spare(key)).await;
+    // A removal can have ended the protection meanwhile.
+    if !inventories.claims.has_spare(key) {
+        return Ok(true);
+    }
     let spare = store::read::<Container>(site, Stored::Spare, key).await?;
     let has_started = |(spare, known): (Container, ContainerSummary)| {
         let is_serving = known.is_running && known.place() == Place::Current;
@@ -213,7 +224,7 @@ async fn has_taken_over(inventories: &Inventories, key: &str) -> Result<bool> {
 /// Restores a container, or ends its protection if it no longer waits for a start.
 async fn maintain(inventories: &Inventories, key: &str, age: Duration) -> Result<()> {
     let site = &inventories.site;
-    if has_taken_over(inventories, key).await? {
+    if end_after_handover(inventories, key).await? {
         return Ok(());
     }
     let Some(listed) = find(inventories, key).await? else {
@@ -299,6 +310,6 @@ impl Duty for Spares {
             self.since.insert(key, since);
         }
 
-        Wake::AtLocalChange((!self.since.is_empty()).then_some(pause))
+        Wake::AtSpareChange((!self.since.is_empty()).then_some(pause))
     }
 }

@@ -63,7 +63,7 @@ impl Inspected<'_> {
 
     async fn start_once(self, preferred: &[AppAddr], parameters: &Parameters) -> Result<Change> {
         let (site, engine, container) = (&self.inventories.site, self.engine, self.container);
-        copies::refresh_on(site, engine, container).await?;
+        copies::refresh_on(site, engine, container, !container.is_running()).await?;
         let networks = site.cluster_networks(container.networks());
         let nets = Vec::from_iter(networks.iter().map(|network| Some(network.net)));
         let mut preferred = preferred.to_vec();
@@ -79,7 +79,7 @@ impl Inspected<'_> {
 
     /// Restarts the container with its current files.
     pub(crate) async fn restart(self, parameters: &Parameters) -> Result<Change> {
-        copies::refresh_on(&self.inventories.site, self.engine, self.container).await?;
+        copies::refresh_on(&self.inventories.site, self.engine, self.container, true).await?;
         self.act_at_home(Verb::Restart, parameters).await
     }
 

@@ -87,6 +87,7 @@ impl Successor<'_> {
             name: &name,
             parameters: &site.parameters_for(recipe.version),
             settings: &settings,
+            image_id: None,
             uploads: &recipe.uploads,
         };
         let created = retry_if_missing(|| blueprint.build(site, engine)).await;
@@ -142,6 +143,7 @@ pub(super) async fn recreate(site: &Site, spare: &Container, name: &str) -> Resu
         name,
         parameters: &Parameters::default(),
         settings: &settings,
+        image_id: None,
         uploads: &uploads::stored(site, spare.id()).await?,
     };
     Ok(blueprint.build(site, &site.local).await?.id().to_owned())

@@ -106,7 +106,12 @@ async fn find_occupants(
                 Occupant::new(engine.node, listed.key(), listed.name(), listed.labels());
             occupant.is_replaced = request.replaces(listed.id());
             occupant.is_active = listed.status() != Status::Ended;
-            occupant.has_volume = known.get(listed.key()).is_some_and(|old| old.has_volume);
+            occupant.volumes.extend(
+                known
+                    .get(listed.key())
+                    .into_iter()
+                    .flat_map(|old| old.volumes.clone()),
+            );
             if !occupant.group.is_empty() || known.contains_key(listed.key()) {
                 all.insert(occupant.key.clone(), occupant);
             }

@@ -1,5 +1,6 @@
 //! The client for the engine and the endpoint of one node.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,6 +11,7 @@ use arpanet_core::application::EngineFault;
 use arpanet_core::task::spawn_boxed;
 use bytes::Bytes;
 use hyper::header::LOCATION;
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -48,6 +50,8 @@ pub(crate) struct Engine {
     pub(crate) down: CancellationToken,
     /// When this node has last seen it come up.
     pub(crate) since: Instant,
+    /// The subnets of the networks that it has just reported, by their names.
+    pub(crate) networks: Arc<Mutex<BTreeMap<String, (Instant, String)>>>,
     is_stalled: Arc<AtomicBool>,
     /// The fault by which its own node has judged that the engine does not respond.
     fault: watch::Sender<Option<EngineFault>>,
@@ -68,6 +72,7 @@ impl Engine {
             versions: None,
             capability: Capability::LATEST,
             since: Instant::now(),
+            networks: Arc::default(),
             is_stalled: Arc::default(),
             fault: watch::Sender::default(),
             engine: Arc::new(Pool::new(engine, down.clone())),

@@ -41,6 +41,12 @@ pub(crate) enum ClusterLock {
     /// One client of the service API changes a service at a time.
     #[display("apply {_0}")]
     Apply(ServiceId),
+    /// One member of a [group](crate::services::replacement::groups) is replaced at a time.
+    #[display("group {_0}")]
+    Group(String),
+    /// One unhealthy container of a service or a group is restarted at a time.
+    #[display("restart {_0}")]
+    Restart(String),
     /// One node applies the steps of a replacement.
     #[display("service {_0}")]
     Service(ServiceId),

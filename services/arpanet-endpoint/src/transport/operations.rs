@@ -249,6 +249,12 @@ impl Engine {
         Ok(self.image(name).await?["Id"].text().to_owned())
     }
 
+    /// Removes a tag, or an image by its id. Fails if a container has that image, and succeeds if it does not exist.
+    pub(crate) async fn remove_image(&self, name: &str) -> Result<()> {
+        let request = Request::delete(format!("/images/{name}")).param("noprune", true);
+        self.apply(request).await.unless(Fault::NotFound).map(drop)
+    }
+
     pub(crate) async fn volumes(&self) -> Result<Vec<Volume>> {
         self.get("/volumes").await.map(Volume::all)
     }

@@ -288,6 +288,24 @@ impl Docker {
 
     /// `compose up -d`, optionally with `--force-recreate`
     pub(crate) async fn converge(&self, services: &[Service], is_forced: bool) -> Outcome {
+        self.create_all(services, is_forced).await?;
+        for container in self.project().await {
+            if container["State"] != "running"
+                && services
+                    .iter()
+                    .any(|it| it.name == label(&container, "service"))
+            {
+                if container["Labels"]["secret"].is_string() {
+                    self.upload(id(&container), "/", &[("secret", "x")]).await?;
+                }
+                self.act("start", id(&container)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// `compose create`
+    pub(crate) async fn create_all(&self, services: &[Service], is_forced: bool) -> Outcome {
         for volume in services.iter().flat_map(|it| &it.volume) {
             match self
                 .send(&format!(
@@ -346,18 +364,6 @@ impl Docker {
                     &service.container(number),
                 )
                 .await?;
-            }
-        }
-        for container in self.project().await {
-            if container["State"] != "running"
-                && services
-                    .iter()
-                    .any(|it| it.name == label(&container, "service"))
-            {
-                if container["Labels"]["secret"].is_string() {
-                    self.upload(id(&container), "/", &[("secret", "x")]).await?;
-                }
-                self.act("start", id(&container)).await?;
             }
         }
         Ok(())

@@ -16,6 +16,7 @@ use crate::client::Docker;
 
 pub(crate) const NETWORK: &str = "shop_default";
 const SUBNET: &str = "10.1.0.0/24";
+const LARGE_SUBNET: &str = "10.1.0.0/16";
 
 /// The images of the tests of the service API.
 pub(crate) const IMAGES: [(&str, TestImage); 4] = [
@@ -87,7 +88,12 @@ impl SimulatedCluster {
 
     async fn with_engines(versions: &[u16], images: &[(&str, TestImage)]) -> Self {
         let (world, nodes) = World::with_clusters(versions.len().try_into().unwrap()).await;
-        let network = nodes[0].add_network(NETWORK, SUBNET.parse().unwrap(), Default::default());
+        let subnet = if nodes.len() > 4 {
+            LARGE_SUBNET
+        } else {
+            SUBNET
+        };
+        let network = nodes[0].add_network(NETWORK, subnet.parse().unwrap(), Default::default());
         network.await.unwrap();
         let hosts = nodes.into_iter().zip(versions).map(|(node, version)| {
             let engine = FakeEngine::new(*version, node.local_node().index().into());

@@ -479,3 +479,22 @@ async fn a_node_that_is_cut_off_while_it_waits_for_the_lock_blocks_no_deploy() {
         docker.up(&[web("3")]).await.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_container_of_a_hook_gets_no_alias_of_a_service_that_runs() {
+    let cluster = start().await;
+    for (service, aliases) in [("web", json!(null)), ("new", json!(["new"]))] {
+        let mut hook = Service::stateless(service, 1)
+            .on(0)
+            .label("com.docker.compose.hook", "pre_start");
+        hook = hook
+            .label("com.docker.compose.project", "shop")
+            .label("com.docker.compose.service", service);
+        hook.body["NetworkingConfig"] =
+            json!({"EndpointsConfig": {"shop_default": {"Aliases": [service]}}});
+        cluster.docker(0).run(&hook).await.unwrap();
+        let state = cluster.hosts[0].engine.state();
+        let endpoints = &state.find(service).unwrap().body["NetworkingConfig"]["EndpointsConfig"];
+        assert_eq!(endpoints["shop_default"]["Aliases"], aliases);
+    }
+}

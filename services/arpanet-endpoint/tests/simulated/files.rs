@@ -187,3 +187,58 @@ async fn making_a_mount_read_only_spreads_its_replicas() {
         assert_eq!(Vec::from_iter(counts), expected, "{bind}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_follows_a_changed_link_only_at_the_next_start() {
+    let cluster = SimulatedCluster::start().await;
+    let (source, docker) = (&cluster.hosts[0], cluster.docker(0));
+    let release = |number: &str| {
+        source.write(&format!("/srv/{number}/site/page"), number);
+        let _ = fs::remove_file(source.path("/srv/shop"));
+        symlink(number, source.path("/srv/shop")).unwrap();
+    };
+    release("1");
+    docker
+        .up(&[proxy("/srv/shop/site:/site:ro").on(1)])
+        .await
+        .unwrap();
+    let page = || fs::read_to_string(mounted(&cluster, 1).join("page")).unwrap();
+    release("2");
+    wait_for_refresh().await;
+    assert_eq!(page(), "1");
+    cluster.stop_endpoint(1).await;
+    cluster.start_endpoint(1).await;
+    wait_for_refresh().await;
+    assert_eq!(page(), "1");
+    docker.act("restart", "shop-proxy-1").await.unwrap();
+    assert_eq!(page(), "2");
+    source.write("/srv/2/site/page", "edited");
+    wait_for_refresh().await;
+    assert_eq!(page(), "edited");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_path_that_is_added_to_a_volume_of_another_node_gets_hints_that_work() {
+    let cluster = SimulatedCluster::start().await;
+    let (docker, database) = (
+        cluster.docker(0),
+        in_project(Service::with_volume("db").restarting()),
+    );
+    docker.up(&[database.clone().on(1)]).await.unwrap();
+    cluster.hosts[0].write("/srv/shop/db.conf", "setting");
+    let with = |mode: &str| {
+        [database.clone().set(
+            "Binds",
+            json!(["shop_db:/data", format!("/srv/shop/db.conf:/c:{mode}")]),
+        )]
+    };
+    assert_refused(
+        docker.up(&with("rw")).await,
+        &[
+            "add :ro to the mount of /srv/shop/db.conf",
+            "arpanet2 move shop-db-1 --volumes --to",
+        ],
+    );
+    docker.up(&with("ro")).await.unwrap();
+    assert_eq!(cluster.hosts_of("shop-db-1"), [1]);
+}

@@ -159,6 +159,14 @@ impl EngineState {
                 return Ok((304, Value::Null));
             }
             "start" => self.start(id),
+            "restart" => {
+                if is_running {
+                    self.kill(id, 15);
+                    self.emit_container("stop", id, None);
+                }
+                self.start(id);
+                self.emit_container("restart", id, None);
+            }
             "exec" => {
                 let exec = self.new_id();
                 self.execs.insert(exec.clone());

@@ -2,7 +2,7 @@
 //!
 //! To replace a container, Compose creates a successor under a temporary name, stops and removes the predecessor, renames the successor,
 //! and starts it later. For a successor that starts first, the endpoint skips the stop and the removal ([`recreations`]), and gives it the
-//! suffix `next` in place of the name. Its start then begins the [deploy](crate::services::replacement::driver::deploy). The [`view`]
+//! suffix `next` in place of the name. Its start then begins the [deploy](crate::services::replacement::groups::deploy). The [`view`]
 //! decides which of the containers a client sees meanwhile.
 
 pub(super) mod recreations;

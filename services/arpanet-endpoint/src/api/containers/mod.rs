@@ -25,8 +25,8 @@ use crate::files::{copies, uploads};
 use crate::inventory::Found;
 use crate::model::{AnyContainer, Place};
 use crate::services::addresses;
-use crate::services::replacement::driver;
 use crate::services::replacement::ending::End;
+use crate::services::replacement::groups;
 use crate::services::replacement::readiness::IsMarkedReady;
 use crate::services::start::Inspected;
 use crate::transport::{
@@ -158,7 +158,7 @@ async fn call_live(
             Ok(response::ok(&inspection))
         }
         "start" | "restart" if container.place() == Place::Next => {
-            let deploy = driver::deploy(Arc::clone(inventories), engine.node, container);
+            let deploy = groups::deploy(Arc::clone(inventories), engine.node, container);
             site.complete(deploy).await.map(|()| response::done())
         }
         "start" => {
@@ -168,7 +168,7 @@ async fn call_live(
         "restart" => Ok(live.restart(&parameters).await?.into_response()),
         "exec" | "kill" => {
             // Such a command often makes the program read its files again.
-            let _ = copies::refresh_on(site, engine, &container).await;
+            let _ = copies::refresh_on(site, engine, &container, false).await;
             compose::note_hook(engine, &container, &mut request).await;
             match action {
                 "exec" => exec::create(api, engine, request).await,

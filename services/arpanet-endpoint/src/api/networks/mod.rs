@@ -90,7 +90,10 @@ async fn find(site: &Site, reference: &str, mut request: Request) -> Result<Vec<
 
 async fn inspect(site: &Site, reference: &str, request: Request) -> Result<Response> {
     let copies = find(site, reference, request).await?.into_iter();
-    let copies = copies.map(|(_, copy)| copy);
+    let copies = copies.map(|(engine, copy)| {
+        crate::networks::note_copy(&engine, &copy);
+        copy
+    });
     let network = copies.reduce(|mut network, mut copy| {
         let containers = network.field_mut("Containers").object_mut();
         containers.append(copy.field_mut("Containers").object_mut());
@@ -111,6 +114,7 @@ async fn remove(site: &Site, reference: &str) -> Result<Response> {
         }
     }
     let removals = copies.iter().map(|(engine, copy)| {
+        engine.networks.lock().clear();
         let path = format!("/networks/{}", copy["Id"].text());
         engine.json(Request::delete(path))
     });

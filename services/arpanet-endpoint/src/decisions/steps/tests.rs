@@ -15,6 +15,7 @@ fn member(replica: usize, generation: u64, place: Place) -> Member {
         },
         revision: String::new(),
         is_applied: false,
+        is_in_group: false,
         former_addresses: Vec::new(),
         has_started: place == Place::Current,
         is_running: place == Place::Current,

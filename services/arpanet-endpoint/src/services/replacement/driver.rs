@@ -1,7 +1,7 @@
 //! Applies the [steps](crate::decisions::steps) of a replacement to a service, until it is settled or waits for a client.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
@@ -24,19 +24,19 @@ use crate::transport::{ClusterLock, Engine, Lease, RETRY_INTERVAL, Site, outlast
 /// Time for which a step that fails is repeated.
 const RETRY_TIME: Duration = Duration::from_secs(15);
 
-/// Starts an inspected successor, and returns when it has its name and the traffic. The last one of a service also ends the deploy.
+/// Starts an inspected successor, and returns the containers of its service when it has its name and the traffic. The last one of a service also ends the deploy.
 ///
 /// # Errors
 /// After a rollback, with the cause. [`Fault::Unavailable`] if its node stays unreachable.
-pub(crate) async fn deploy(
-    inventories: Arc<Inventories>,
+pub(super) async fn deploy(
+    inventories: &Inventories,
     node: NodeAddr,
-    successor: Container,
-) -> Result<()> {
-    let mut driver = Driver::lock(&inventories, successor.unit()).await?;
-    let successors = [Member::live(node, &successor)];
+    successor: &Container,
+) -> Result<Vec<Member>> {
+    let mut driver = Driver::lock(inventories, successor.unit()).await?;
+    let successors = [Member::live(node, successor)];
     driver.inspected = Some(successors[0].clone());
-    driver.roll_out(&successors).await.map(drop)
+    driver.roll_out(&successors).await
 }
 
 /// Returns the container with a key, if it has the name of its replica.

@@ -6,6 +6,7 @@
 
 pub(crate) mod driver;
 pub(crate) mod ending;
+pub(crate) mod groups;
 pub(crate) mod launch;
 pub(crate) mod listing;
 pub(crate) mod members;

@@ -22,7 +22,7 @@ use crate::services::start::Inspected;
 use crate::transport::{Engine, Nodes, Site, peer_requests};
 
 /// The start period of the engine's check is added.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Docker's default for one run of a check.
 const DEFAULT_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which a container without a check or a port must run.

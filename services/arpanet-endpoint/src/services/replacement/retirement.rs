@@ -73,7 +73,11 @@ async fn drain_and_stop(inventories: &Inventories, id: &str) -> Result<()> {
         let _ = timeout(grace, idle).await;
     }
     // It can have got its name back meanwhile.
-    if site.local.inspect(id).await?.place().is_retired() {
+    let place = match site.inventory().containers.get(id) {
+        Some(known) if known.name == container.name() => known.place(),
+        _ => site.local.inspect(id).await?.place(),
+    };
+    if place.is_retired() {
         // A rollback needs it again.
         if !inventories.claims.has_spare(container.key()) {
             let _ = site.local.keep(id).await;

@@ -1,0 +1,64 @@
+//! Records which images of the local engine are copies that the endpoint has made. Only these are removed when nothing needs them.
+//!
+//! An image stops being such a copy when a user builds, pulls, loads or tags it on this engine.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use arpanet_core::NodeAddr;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::{ImageCatalog, NoteCopy, tags};
+use crate::transport::Engine;
+
+/// A client can rely on a lookup for this time, until its container exists.
+const RESERVATION_TIME: Duration = Duration::from_secs(15);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MadeCopy {
+    /// The node on which a user has built or pulled the image, if that is known.
+    pub(crate) original: Option<NodeAddr>,
+    /// The time of its arrival, in nanoseconds since 1970.
+    pub(crate) arrived: u64,
+    /// Whether a container or a keeper has had it.
+    pub(crate) was_used: bool,
+}
+
+/// The times at which other nodes have last learned that this engine has an image, by its id there.
+#[derive(Debug, Default)]
+pub(crate) struct Reservations(Mutex<BTreeMap<String, Instant>>);
+
+impl Reservations {
+    pub(super) fn add(&self, local_id: &str) {
+        let mut all = self.0.lock();
+        all.retain(|_, time| time.elapsed() < RESERVATION_TIME);
+        all.insert(local_id.to_owned(), Instant::now());
+    }
+
+    pub(crate) fn contains(&self, local_id: &str) -> bool {
+        (self.0.lock().get(local_id)).is_some_and(|time| time.elapsed() < RESERVATION_TIME)
+    }
+}
+
+/// Sends [`NoteCopy`]. After a failure, and on a node of an earlier release, the copy stays until a prune.
+pub(super) async fn note_on(target: &Engine, local_id: &str, original: Option<NodeAddr>) {
+    let _ = target.ask(NoteCopy::with(local_id, original)).await;
+}
+
+/// Handles [`NoteCopy`].
+pub(crate) async fn note(catalog: &ImageCatalog, NoteCopy { image, original }: NoteCopy) {
+    let mut table = catalog.tags.lock().await;
+    // A copy arrives without a tag.
+    if table.tags.values().all(|tag| tag.local_id != image) {
+        catalog.reservations.add(&image);
+        let copy = MadeCopy {
+            original,
+            arrived: tags::now(),
+            was_used: false,
+        };
+        table.copies.insert(image, copy);
+        catalog.tags.store(&table).await;
+    }
+}

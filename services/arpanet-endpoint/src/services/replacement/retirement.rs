@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::discovery::MemberState;
+use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::sockets::Sockets;
@@ -18,6 +19,8 @@ use crate::transport::{CALL_TIMEOUT, LocalLock, Nodes, RETRY_INTERVAL, Site, pee
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for connections that were on their way, and for the nodes without an endpoint.
 const SETTLING_TIME: Duration = Duration::from_millis(500);
+/// The longest pause between two SYNs of a client that has waited for a restart of this node's agent.
+const SYN_PAUSE: Duration = Duration::from_secs(8);
 /// Docker's default for `stop_grace_period`.
 const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -62,7 +65,11 @@ async fn drain_and_stop(inventories: &Inventories, id: &str) -> Result<()> {
             )
             .await;
         }
-        sleep(SETTLING_TIME).await;
+        sleep(settling_time(
+            site.local.since.elapsed(),
+            container.started_at(),
+        ))
+        .await;
         let idle = async {
             while (Sockets::of(site, &container).await)
                 .is_some_and(|sockets| sockets.connections > 0)
@@ -101,6 +108,14 @@ async fn drain_and_stop(inventories: &Inventories, id: &str) -> Result<()> {
     Ok(())
 }
 
+/// A client that has begun to connect while this node's agent was down repeats its SYN later, and to the same container.
+fn settling_time(uptime: Duration, started_at: Option<OffsetDateTime>) -> Duration {
+    match started_at.is_some_and(|time| time < OffsetDateTime::now_utc() - uptime) {
+        true => SYN_PAUSE.saturating_sub(uptime).max(SETTLING_TIME),
+        false => SETTLING_TIME,
+    }
+}
+
 /// Waits until no node sends new connections to a container. A node whose agent restarts still has its earlier rules.
 async fn wait_for_handover(site: &Site, name: &str) {
     let since = Instant::now();
@@ -120,5 +135,20 @@ pub(crate) async fn confirm_handover(site: &Site, request: ConfirmHandover) -> R
     match applied.await {
         true => Ok(()),
         false => Err(Error::unavailable(format!("{name} has no address"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_container_from_before_a_recent_restart_waits_for_repeated_syns() {
+        let wait = |uptime, age| {
+            let started_at = OffsetDateTime::now_utc() - Duration::from_secs(age);
+            settling_time(Duration::from_secs(uptime), Some(started_at))
+        };
+        assert_eq!(wait(3, 60), Duration::from_secs(5));
+        assert_eq!([wait(3, 1), wait(30, 60)], [SETTLING_TIME; 2]);
     }
 }

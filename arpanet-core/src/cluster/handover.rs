@@ -86,6 +86,8 @@ impl Cluster {
             while self.claims_of(node, name).is_empty() && reconciled.changed().await.is_ok() {}
             self.node.reconcile().await;
             self.node.wake_reconciler.notify_one();
+            // A node that has just started keeps the redirects of its previous process for a moment.
+            while self.node.lacks_redirects().await && reconciled.changed().await.is_ok() {}
         };
         timeout(limit, applied).await.is_ok()
     }

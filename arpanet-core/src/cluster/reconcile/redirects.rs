@@ -44,6 +44,13 @@ impl NodeView {
 }
 
 impl NodeInner {
+    /// Whether the overlay has not got the current redirects.
+    pub(in crate::cluster) async fn lacks_redirects(&self) -> bool {
+        self.runtime.is_some()
+            && self.overlay.capabilities().redirects
+            && !self.applied.lock().await.redirects.is_current
+    }
+
     pub(super) async fn reconcile_redirects(
         &self,
         applied: &mut AppliedRedirects,

@@ -62,7 +62,7 @@ impl ContainerRequest {
 
     /// Whether it has the label `arpanet.group`.
     pub(crate) fn is_in_group(&self) -> bool {
-        self.group.contains(labels::GROUP_MARK)
+        labels::is_named_group(&self.group)
     }
 
     /// Returns the names of its volumes.

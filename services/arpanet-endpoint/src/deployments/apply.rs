@@ -252,7 +252,7 @@ impl Call {
         let is_outdated = |known: &ContainerSummary| {
             is_own(known) && known.labels().get(label::REVISION) != goal.revision
         };
-        match group.contains(labels::GROUP_MARK)
+        match labels::is_named_group(&group)
             && inventories.site.nodes().containers().any(is_outdated)
         {
             true => Ok(groups::take_turn(inventories, &group, is_own).await?),

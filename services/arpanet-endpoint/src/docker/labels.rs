@@ -74,6 +74,11 @@ pub(crate) fn time_of_id(id: &str) -> Option<u64> {
     u64::from_str_radix(id.get(..16).filter(|_| id.len() == 24)?, 16).ok()
 }
 
+/// Whether a value of [`GROUP`] comes from the label [`label::GROUP`], and not from a service or an image.
+pub(crate) fn is_named_group(group: &str) -> bool {
+    group.contains(GROUP_MARK)
+}
+
 pub(crate) fn is_container_id(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
@@ -141,7 +146,7 @@ impl<'a> Labels<'a> {
 
     /// Returns the value of [`GROUP`] if the container was created with the label [`label::GROUP`]. An image cannot set that.
     pub(crate) fn membership(self) -> Option<&'a str> {
-        Some(self.get(GROUP)).filter(|group| group.contains(GROUP_MARK))
+        Some(self.get(GROUP)).filter(|group| is_named_group(group))
     }
 
     /// Whether the service API has created a container. One that inherits the label from an image has another hash.

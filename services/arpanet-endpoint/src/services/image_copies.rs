@@ -78,7 +78,7 @@ impl Duty for ImageCopies {
 
 /// Whether a copy can go that has been unused for this time.
 ///
-/// One without a tag waits only for its first container. One with a tag stays until that container, because `arpanet2 push` sends it in advance.
+/// A copy that no container has used yet stays for [`GRACE_TIME`]. With a tag, it stays without a limit, because `arpanet2 push` sends it in advance.
 fn is_obsolete(table: &TagTable, id: &str, unused: Duration) -> bool {
     let (copy, is_overdue) = (&table.copies[id], unused >= GRACE_TIME);
     let has_later_version = |name: &String| {

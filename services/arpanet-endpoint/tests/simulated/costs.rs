@@ -218,7 +218,7 @@ async fn print_costs(cluster: &SimulatedCluster, title: &str, job: impl Future<O
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "needs minutes: just bench-scale"]
+#[ignore = "needs half an hour: just bench-scale"]
 async fn costs_with_up_to_100_nodes_and_3000_containers() {
     for (hosts, others) in [(3, 10), (12, 25), (100, 30)] {
         let cluster = populate(hosts, others).await;

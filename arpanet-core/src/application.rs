@@ -281,6 +281,9 @@ pub enum Cause {
     /// It is lost and should fail over, but a majority or a deputy is missing, or the attempt has failed. Its reason has the details.
     #[display("cannot fail over")]
     FailoverBlocked,
+    /// Its service is global, and its node lacks it, or has an earlier version of it. Its reason has the details.
+    #[display("is missing or outdated")]
+    NotSpread,
     /// A cause of a later version.
     #[serde(other)]
     #[display("has failed")]

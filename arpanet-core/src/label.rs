@@ -86,6 +86,8 @@ pub const FAILOVER: &str = "arpanet.failover";
 pub const GROUP: &str = "arpanet.group";
 /// Whether the cluster endpoint restarts the container if it stays unhealthy: `ignore`, `restart` or `restart:DURATION`.
 pub const UNHEALTHY: &str = "arpanet.unhealthy";
+/// Whether the cluster endpoint runs the container once (`replicated`), or once on each node that fits [`NODE`] (`global`).
+pub const MODE: &str = "arpanet.mode";
 /// Marks a container of a [service that `apply` has created](crate::Deployments::apply). The value identifies its image and settings.
 pub const REVISION: &str = "arpanet.revision";
 /// The addresses that the predecessors of a container have had, with prefix lengths and commas. The cluster endpoint writes this label.
@@ -97,7 +99,8 @@ pub const KEEPER: &str = "arpanet2.keeper";
 /// The start of the name of each [keeper](KEEPER). An image can give a container the label, but not the name.
 pub const KEEPER_PREFIX: &str = "arpanet2-keeper-";
 /// The labels by which users configure the cluster endpoint.
-const FOR_ENDPOINT: [&str; 9] = [
+const FOR_ENDPOINT: [&str; 10] = [
+    MODE,
     GROUP,
     UNHEALTHY,
     NODE,

@@ -80,6 +80,14 @@ fn resolves_container_names_only_in_their_networks() {
 }
 
 #[test]
+fn resolves_the_tasks_of_a_name_only_in_its_networks() {
+    let handler = test_handler(DnsConfig::default());
+    let from = |client| ips(&query_from(&handler, "tasks.db.", RecordType::A, client));
+    assert_eq!(from("10.2.0.99"), set(["10.2.0.8"]));
+    assert_eq!(from("10.1.0.99"), set([]));
+}
+
+#[test]
 fn prefers_instances_in_the_networks_of_the_client() {
     let handler = test_handler(DnsConfig::default());
     let ips_from = |name: &str, kind, from: &str| ips(&query_from(&handler, name, kind, from));

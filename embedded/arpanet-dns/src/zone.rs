@@ -21,6 +21,8 @@ use crate::query_name::{Domain, QueryName, lowercase_labels, with_hyphens};
 
 /// Responses must not be cached, because instances can change at any time.
 const TTL: u32 = 0;
+/// In Swarm, `tasks.NAME` has the addresses of all containers of a service. Here, `NAME` has them, too.
+const TASKS_PREFIX: &str = "tasks.";
 /// The number of labels in `10.in-addr.arpa`.
 const REVERSE_ZONE_LABELS: usize = 3;
 
@@ -308,9 +310,11 @@ impl ZoneQuery<'_> {
     /// Resolves a name with several labels outside of the domain. An alias can override it only in its own network.
     fn dotted_name(&self, labels: &[&str]) -> ZoneLookup {
         let name = labels.join(".");
-        let instances = self.index.bare_name(&name, self.client);
-        if instances.is_own_network() {
-            return self.instance_records(instances);
+        for alias in [&*name].into_iter().chain(name.strip_prefix(TASKS_PREFIX)) {
+            let instances = self.index.bare_name(alias, self.client);
+            if instances.is_own_network() {
+                return self.instance_records(instances);
+            }
         }
         let mut originals = self.index.search_list.original_names(labels);
         originals
@@ -325,7 +329,7 @@ impl ZoneQuery<'_> {
         let Self { index, client, .. } = *self;
         let networks = index.networks_of_client(client)?;
         let name = original.join(".");
-        let bare = index.bare_name(&name, client);
+        let bare = index.bare_name(name.strip_prefix(TASKS_PREFIX).unwrap_or(&name), client);
         let original_resolves_first = match self.zone.domain.parse_name(original) {
             QueryName::SingleLabel(name) if bare.is_known() => match client {
                 DnsClient::Container(_) => !bare.is_empty() && !index.search_list.is_searched_first,

@@ -21,6 +21,7 @@ mod rule;
 mod snapshot;
 mod socket_owner;
 mod sysctl;
+mod traffic;
 mod undo_log;
 mod wireguard;
 
@@ -40,6 +41,7 @@ pub use route::{PROTOCOL_KERNEL, Route, RouteKind, RouteScope, TABLE_LOCAL, TABL
 pub use rule::{Rule, RuleAction};
 pub use snapshot::HostSnapshot;
 pub use socket_owner::client_uid;
+pub use traffic::{TcpTraffic, tcp_traffic};
 #[cfg(any(test, fuzzing))]
 pub use undo_log::fuzzing;
 pub use undo_log::{RecordedChange, Savepoint, UndoLog, VethPair};

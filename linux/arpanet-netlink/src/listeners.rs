@@ -12,7 +12,9 @@ use crate::{TransportProtocol, netfilter};
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// Size of `struct nlmsghdr` and `struct inet_diag_req_v2`.
 const REQUEST_BYTES: u32 = 72;
-const TCP_ESTABLISHED: u8 = 1;
+/// Size of `struct inet_diag_msg` after its first four bytes.
+const ENTRY_BYTES: usize = 68;
+pub(crate) const TCP_ESTABLISHED: u8 = 1;
 const TCP_LISTEN: u8 = 10;
 /// The state of a UDP socket that is not connected.
 const TCP_CLOSE: u8 = 7;
@@ -56,13 +58,25 @@ fn list(transport: TransportProtocol, states: u32) -> Vec<Ends> {
     sockets.collect()
 }
 
-/// Uses sock_diag(7).
 fn query(transport: TransportProtocol, family: i32, states: u32) -> io::Result<Vec<Ends>> {
+    let mut sockets = Vec::new();
+    dump(transport, family, states, 0, |ends, _| sockets.push(ends))?;
+    Ok(sockets)
+}
+
+/// Uses sock_diag(7). `extensions` has a bit for each requested attribute, and `receive` gets these attributes of each socket.
+pub(crate) fn dump(
+    transport: TransportProtocol,
+    family: i32,
+    states: u32,
+    extensions: u8,
+    mut receive: impl FnMut(Ends, &[u8]),
+) -> io::Result<()> {
     let mut request = Vec::from(REQUEST_BYTES.to_ne_bytes());
     request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     request.extend((NLM_F_REQUEST | NLM_F_DUMP).to_ne_bytes());
     request.extend([0; 8]);
-    request.extend([family as u8, transport.number(), 0, 0]);
+    request.extend([family as u8, transport.number(), extensions, 0]);
     request.extend(states.to_ne_bytes());
     request.resize(REQUEST_BYTES as usize, 0);
     let length = if family == libc::AF_INET { 4 } else { 16 };
@@ -71,10 +85,11 @@ fn query(transport: TransportProtocol, family: i32, states: u32) -> io::Result<V
         let port = u16::from_be_bytes(*id.get(2 * end..)?.first_chunk()?);
         to_socket(id.get(4 + 16 * end..)?.get(..length)?, port)
     };
-    let (socket, mut sockets) = (Socket::new(NETLINK_SOCK_DIAG)?, Vec::new());
-    let add = |id: &[u8]| sockets.extend(parse(id, 0).zip(parse(id, 1)));
-    netfilter::query_on(&socket, &request, add)?;
-    Ok(sockets)
+    netfilter::query_on(&Socket::new(NETLINK_SOCK_DIAG)?, &request, |entry| {
+        if let Some(ends) = parse(entry, 0).zip(parse(entry, 1)) {
+            receive(ends, entry.get(ENTRY_BYTES..).unwrap_or_default());
+        }
+    })
 }
 
 /// Uses `/proc/net`, whose addresses consist of 32-bit words in the host's byte order.

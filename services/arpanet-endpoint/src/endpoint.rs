@@ -141,7 +141,7 @@ impl Endpoint {
     pub async fn create_container(&self, name: &str, body: Value) -> Result<Value> {
         let mut parameters = Parameters::default();
         parameters.query.set("name", name);
-        let creation = api::create(Arc::clone(&self.api), parameters, body);
+        let creation = api::create(Arc::clone(&self.api), parameters, body, false);
         Ok(self.api.services.site.complete(creation).await?)
     }
 

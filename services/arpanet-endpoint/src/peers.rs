@@ -16,7 +16,9 @@ use crate::images::{
 use crate::inventory::applications::KnownData;
 use crate::inventory::last_seen::ListLastSeen;
 use crate::services::addresses::{self, TakeTurn};
+use crate::services::aside::{self, Reinstate, Rejoin, SetAside};
 use crate::services::builder::{self, NoteHook, Remember};
+use crate::services::global::{self, Spread};
 use crate::services::ports::{self, StartAtHome};
 use crate::services::recipe::{self, ListResidents};
 use crate::services::relocation::moves::{self, SendContainer};
@@ -94,10 +96,20 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
         NoteHook(NoteHook { container }) => store::write(site, Stored::Hook, &container, &true).await?,
         StartAtHome(start) => ports::start_at_home(site, start).await?,
         TakeTurn(turn) => addresses::grant(services, turn).await,
-        Remove(remove) => site.complete(removals::remove(own_inventories, remove)).await?,
+        Remove(remove) => {
+            site.complete(removals::remove(own_inventories, remove)).await?;
+            aside::remove_obsolete(services).await;
+        },
+        SetAside(request) => site.complete(aside::set_aside(own_services, request)).await?,
+        Reinstate(request) => site.complete(aside::reinstate(own_services, request)).await?,
+        Rejoin(request) => site.complete(aside::rejoin(own_services, request)).await?,
+        Spread(Spread { container }) => site.complete(async move { Ok(global::spread::on_request(&own_services, &container).await) }).await?,
         Keep(Keep { container }) => site.complete(async move { spares::keep(&own_inventories, &container).await }).await?,
         Restore(Restore { key }) => site.complete(async move { spares::find(&own_inventories, &key).await }).await?,
-        ReleaseKeepers(_) => site.complete(standby::release_unneeded(own_inventories)).await?,
+        ReleaseKeepers(_) => {
+            aside::remove_obsolete(services).await;
+            site.complete(standby::release_unneeded(own_inventories)).await?
+        },
 
         ListListeners(ListListeners { container }) => sockets::listeners(site, &container).await?,
         Launch(Launch { plan }) => plan.apply(inventories, &site.local).await,

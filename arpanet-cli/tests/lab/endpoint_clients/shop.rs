@@ -76,10 +76,10 @@ impl Shop {
         self.lab.docker(host, "volume ls -q")
     }
 
-    /// Returns the id and the start time of each container of each engine.
+    /// Returns the id and the start time of each container of each engine. Keepers are left out, because deputies change them at any time.
     #[track_caller]
     pub(super) fn start_times(&self) -> [String; 3] {
-        let script = "docker ps -aq | xargs -r docker inspect -f '{{.Name}} {{.Id}} {{.State.StartedAt}}' | sort";
+        let script = "docker ps -aq -f name=shop | xargs -r docker inspect -f '{{.Name}} {{.Id}} {{.State.StartedAt}}' | sort";
         HOSTS.map(|host| self.lab.shell(host, script))
     }
 

@@ -195,6 +195,7 @@ fn of_application(
             Some(Cause::Paused) => format!("resume it with `{docker} unpause {name}`"),
             Some(Cause::Disconnected) if service.is_applied => format!("remove it with `{docker} rm -f {name}`, and apply the service again"),
             Some(Cause::Disconnected) => "create it again, as `docker compose up` does".to_owned(),
+            Some(Cause::NotSpread) => format!("correct the cause, and run `{deploy}` again; the label arpanet.node can exclude that node"),
             Some(Cause::Unhealthy) => format!("`arpanet2 ps --cluster` shows the result of its check, and `{docker} logs {name}` its log"),
             _ => format!("`{docker} logs {name}` and `inspect` show the cause; correct it and start the container, or stop it"),
         });

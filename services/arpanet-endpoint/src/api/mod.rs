@@ -13,6 +13,10 @@ mod volumes;
 
 use std::sync::Arc;
 
+use http_body_util::BodyExt;
+use hyper::Method;
+
+use self::compose::command::{self, Commands};
 use self::compose::recreations::Recreations;
 use self::containers::exec::{self, Execs};
 use self::containers::lost::StoppedContainers;
@@ -27,6 +31,7 @@ pub(crate) use self::containers::create::create;
 pub(crate) struct DockerApi {
     pub(crate) services: Arc<Services>,
     recreations: Recreations,
+    commands: Commands,
     stopped: StoppedContainers,
     execs: Execs,
 }
@@ -35,6 +40,7 @@ impl DockerApi {
     pub(crate) async fn open(services: Arc<Services>) -> arpanet_core::Result<Arc<Self>> {
         let recreations = Recreations::open(&services.site.config.state_dir).await?;
         Ok(Arc::new(Self {
+            commands: Commands::new(Arc::clone(&services.inventories)),
             services,
             recreations,
             stopped: StoppedContainers::default(),
@@ -49,11 +55,15 @@ pub(crate) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
     let inventories = &api.services.inventories;
     let (method, path) = (request.method.clone(), request.path.clone());
     let kind = path.split('/').find(|part| !part.is_empty());
+    // A command that has just ended can still have containers aside, which hold their images and volumes.
+    if path.ends_with("/prune") || (method == Method::DELETE && kind != Some("containers")) {
+        api.commands.settle(None).await;
+    }
     match (method.as_str(), path.as_str(), kind.unwrap_or_default()) {
         ("GET" | "HEAD", "/_ping", _) => system::ping(site, request).await,
         ("GET", "/version", _) => system::version(site, request).await,
         ("GET", "/info", _) => system::info(site, request).await,
-        ("GET", "/events", _) => events::stream(inventories, request).await,
+        ("GET", "/events", _) => follow_events(api, request).await,
         // The containers of a transfer are stopped only for the time being.
         ("POST", "/containers/prune" | "/volumes/prune", _)
             if let Err(error) =
@@ -82,4 +92,17 @@ pub(crate) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
         ("POST", "/build" | "/grpc", _) => images::build(&api.services.images, request).await,
         _ => proxy::forward(site, &site.local, request).await,
     }
+}
+
+async fn follow_events(api: &DockerApi, request: Request) -> Result<Response> {
+    let filters = request.query.filters();
+    let project = command::project_of(&filters).filter(|_| command::is_from_compose(&request));
+    let follower = project.map(|project| api.commands.note_follower(project));
+    let response = events::stream(&api.services.inventories, request).await?;
+    // The closure lives as long as the stream.
+    let keep_follower = move |frame| {
+        let _ = &follower;
+        frame
+    };
+    Ok(response.map(|body| body.map_frame(keep_follower).boxed()))
 }

@@ -119,7 +119,7 @@ pub(crate) async fn disk_usage(site: &Site, request: &Request) -> Result<Respons
     let mut report = site.nodes().ask_all(request).await?.total();
     for list in ["/Containers", "/ContainerUsage/Items"] {
         if let Some(containers) = report.pointer_mut(list).and_then(Value::as_array_mut) {
-            containers.retain(|container| !Container::new(container.clone()).is_keeper());
+            containers.retain(|container| !Container::new(container.clone()).is_unlisted());
         }
     }
     Ok(response::ok(&present_usage(report)))

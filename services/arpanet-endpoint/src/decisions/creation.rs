@@ -6,6 +6,7 @@ use arpanet_core::replacement::Suffix;
 use arpanet_core::{ErrorKind, NodeAddr, label};
 
 use super::fit::{ASSUMED_MEMORY_BYTES, Demands, Host};
+use super::global;
 use super::occupants::{self, Creation, Occupant};
 use super::overlap::Succession;
 use super::placement::{Candidate, Needs, Placement, place};
@@ -71,6 +72,7 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
     let request = &survey.request;
     let lost_predecessor = check_predecessor(survey)?;
     check_no_second_writer(survey)?;
+    let global = global::label_of_original(survey, key)?;
     let occupants = occupants::with_creations(survey, creations);
     let hosts = describe_hosts(survey, &occupants, creations);
     let candidates = Vec::from_iter(hosts.iter().map(|host| host.candidate.clone()));
@@ -114,6 +116,7 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
         group: request.group.clone(),
         project_home: (!request.project.is_empty()).then_some(publication.project_home),
         generation,
+        global,
         former_addresses: survey.former_addresses.clone(),
         published: ports.published,
         bound: ports.bound,
@@ -131,6 +134,7 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
         clauses.push(format!("runs on {node_name}, because it {causes}"));
     }
     clauses.extend(ports.warnings.into_iter().chain(succession.warning));
+    clauses.extend(global::suggest_label(survey));
     clauses.extend(warn_about_memory(survey, &candidates, node));
     clauses.extend(suggest_group(survey, &occupant, &occupants));
     let warning = (!clauses.is_empty())
@@ -152,7 +156,7 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
         files,
         volumes: Vec::from_iter(volumes.iter().filter_map(|volume| volume.missing_on(node))),
         is_kept,
-        is_announced: is_kept || has_new_data || !request.project.is_empty(),
+        is_announced: is_kept || has_new_data || request.is_global() || !request.project.is_empty(),
         predecessor: match (lost_predecessor, overlapping) {
             (Some(id), _) => Predecessor::Lost(id),
             (None, Some(id)) => Predecessor::Overlapping(id),

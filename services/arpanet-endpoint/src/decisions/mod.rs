@@ -9,11 +9,13 @@
 //! | Where do its ports open? | [`publication`] |
 //! | How is it created? | [`creation`] |
 //! | Which replicas does an `apply` change? | [`replicas`] |
+//! | Which nodes need a copy of a global service? | [`global`] |
 //! | Which containers move, and where to? | [`moves`] |
 //! | What is the next step of a replacement? | [`steps`] |
 
 pub(crate) mod creation;
 pub(crate) mod fit;
+pub(crate) mod global;
 pub(crate) mod moves;
 pub(crate) mod occupants;
 pub(crate) mod overlap;

@@ -44,18 +44,34 @@ pub(crate) struct Resident {
     pub(crate) can_be_job: bool,
     /// Whether a hook has changed it after its start. Its successor lacks the result.
     pub(crate) has_hook: bool,
+    /// The id of its [owner](super::portability::Emigrant::owner).
+    pub(crate) owner: Option<String>,
+    /// Whether it belongs to a global service. A drain leaves it without a word.
+    pub(crate) is_global: bool,
+}
+
+impl Resident {
+    fn shares_namespaces(&self, other: &Self) -> bool {
+        self.owner.as_ref().unwrap_or(&self.id) == other.owner.as_ref().unwrap_or(&other.id)
+    }
 }
 
 impl Host {
-    /// Returns a container, followed by those that must move with it, because they share volumes.
+    /// Returns a container, followed by those that must move with it, because they share volumes or namespaces.
     pub(crate) fn party<'a>(&'a self, first: &'a Resident) -> Vec<&'a Resident> {
         let (mut party, mut checked) = (vec![first], 0);
         while let Some(member) = party.get(checked).copied() {
-            for name in &member.volumes {
-                let users = (self.residents.iter()).filter(|user| user.volumes.contains(name));
-                let is_new = |user: &&Resident| party.iter().all(|known| known.id != user.id);
-                party.extend(Vec::from_iter(users.filter(is_new)));
-            }
+            let is_tied = |other: &&Resident| {
+                other.shares_namespaces(member)
+                    || member
+                        .volumes
+                        .iter()
+                        .any(|name| other.volumes.contains(name))
+            };
+            let is_new = |other: &&Resident| party.iter().all(|known| known.id != other.id);
+            party.extend(Vec::from_iter(
+                self.residents.iter().filter(is_tied).filter(is_new),
+            ));
             checked += 1;
         }
         party
@@ -174,12 +190,21 @@ impl<'a> Planner<'a> {
         for member in party {
             if let Some(mut obstacle) = self.obstacle(member) {
                 if member.id != first.id {
-                    let start = format!("it shares a volume with {}, and ", member.name);
+                    let object = if member.shares_namespaces(first) {
+                        "namespace"
+                    } else {
+                        "volume"
+                    };
+                    let start = format!("it shares a {object} with {}, and ", member.name);
                     obstacle.message.insert_str(0, &start);
                 }
                 return Err(obstacle);
             }
         }
+        let first = party
+            .iter()
+            .find(|member| member.owner.is_none())
+            .unwrap_or(&first);
         let with_project = (self.projects.get(&*first.project)).filter(|_| first.has_volumes);
         let is_offered =
             |to: &usize| *to != from && only.is_none_or(|node| node == self.nodes[*to].address);
@@ -201,10 +226,14 @@ impl<'a> Planner<'a> {
         })
     }
 
-    fn add(&mut self, party: Vec<&'a Resident>, from: usize, to: Result<usize>) {
+    fn add(&mut self, mut party: Vec<&'a Resident>, from: usize, to: Result<usize>) {
+        party.sort_by_key(|member| member.owner.is_some());
         let (first, bytes) = (party[0], self.hosts[from].bytes(&party));
-        let starts_first =
-            first.can_overlap && first.starts_first.unwrap_or(self.has_replicas(first));
+        let stops_first =
+            |other: &&Resident| other.has_volumes || other.starts_first == Some(false);
+        let starts_first = first.can_overlap
+            && first.starts_first.unwrap_or(self.has_replicas(first))
+            && !party[1..].iter().any(stops_first);
         self.planned
             .extend(party.iter().map(|member| member.id.as_str()));
         if let Ok(to) = to {
@@ -266,7 +295,7 @@ impl<'a> Planner<'a> {
             }
             let with_target = |resident| Some((resident, self.lighter_host(resident, from)?));
             match remaining[from].find_map(with_target) {
-                Some((resident, to)) => self.add(vec![resident], from, Ok(to)),
+                Some((resident, to)) => self.add(self.hosts[from].party(resident), from, Ok(to)),
                 None => open.retain(|host| *host != from),
             }
         }
@@ -281,11 +310,12 @@ impl<'a> Planner<'a> {
         });
         for (&from, all) in crowded {
             for &resident in all.iter().rev() {
-                if !self.planned.contains(&*resident.id)
-                    && let Ok(to) = self.best_host(&[resident], from, None)
+                if self.can_rebalance(resident)
+                    && let party = self.hosts[from].party(resident)
+                    && let Ok(to) = self.best_host(&party, from, None)
                     && self.instances(group, to) + 1 < all.len()
                 {
-                    self.add(vec![resident], from, Ok(to));
+                    self.add(party, from, Ok(to));
                     return true;
                 }
             }
@@ -293,16 +323,26 @@ impl<'a> Planner<'a> {
         false
     }
 
-    /// Returns a host with at least two containers less, on which the group is no more crowded than before.
+    /// A sidecar only follows its owner.
+    fn can_rebalance(&self, resident: &Resident) -> bool {
+        resident.is_running
+            && resident.owner.is_none()
+            && !self.planned.contains(&*resident.id)
+            && self.obstacle(resident).is_none()
+    }
+
+    /// Returns a host that has fewer containers even with these, and on which the group is no more crowded than before.
     fn lighter_host(&self, resident: &Resident, from: usize) -> Option<usize> {
-        let is_present = resident.is_running && !self.planned.contains(&*resident.id);
-        if !is_present || self.obstacle(resident).is_some() {
+        let party = self
+            .can_rebalance(resident)
+            .then(|| self.hosts[from].party(resident))?;
+        if party.iter().any(|member| self.obstacle(member).is_some()) {
             return None;
         }
         let lighter = (0..self.hosts.len()).filter(|to| {
-            self.nodes[*to].containers + 1 < self.nodes[from].containers
+            self.nodes[*to].containers + party.len() < self.nodes[from].containers
                 && self.instances(&resident.group, *to) < self.instances(&resident.group, from)
-                && self.exclusion(&[resident], 0, *to).is_none()
+                && self.exclusion(&party, 0, *to).is_none()
         });
         lighter.min_by_key(|to| self.nodes[*to].load(0))
     }

@@ -12,6 +12,9 @@ use crate::model::{
     Dependencies, Generation, Order, Place, ServiceId, data_of, policy,
 };
 
+/// The obstacle of a global service.
+pub(super) const GLOBAL: &str = "it runs once on each host";
+
 /// Everything of a container that its successor could collide with.
 #[derive(Debug)]
 pub(crate) struct Footprint<'a> {
@@ -33,6 +36,8 @@ impl Footprint<'_> {
         let mut features = self.dependencies.host_features.iter();
         Some(if let Some(data) = self.data.first() {
             format!("both would use {data}")
+        } else if policy::is_global(labels) == Ok(true) {
+            GLOBAL.to_owned()
         } else if is_fixed_by_label || self.settings.has_fixed_endpoint_address() {
             "it has a fixed address".to_owned()
         } else if let Some(feature) = features.find(|feature| feature.is_exclusive) {
@@ -238,6 +243,7 @@ fn obstacle_of_earlier(earlier: &ContainerSummary) -> Option<String> {
     let (name, labels) = (&earlier.name, earlier.labels());
     match &earlier.data {
         Some(data) => Some(format!("{name} uses {data}")),
+        None if labels.is_global() => Some(format!("{name} belongs to a global service")),
         None => (labels.is_set(labels::PORTS) && labels.home_ports().is_none())
             .then(|| format!("{name} does not share its ports")),
     }

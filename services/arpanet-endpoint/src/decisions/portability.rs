@@ -8,7 +8,7 @@ use arpanet_core::network::Network;
 use arpanet_core::{NodeAddr, label};
 use serde_json::json;
 
-use super::overlap::{Footprint, name_obstacle};
+use super::overlap::{Footprint, GLOBAL, name_obstacle};
 use super::ports;
 use crate::docker::{Container, Settings, Status};
 use crate::error::Result;
@@ -33,10 +33,37 @@ pub(crate) struct Emigrant {
     pub(crate) dependencies: Dependencies,
     /// Those of its networks that all engines have.
     pub(crate) cluster_networks: Vec<Network>,
+    /// Whether all nodes have a version that moves a container together with its sidecars.
+    pub(crate) takes_sidecars: bool,
 }
 
 impl Emigrant {
-    /// Returns the ports of its successor, or else why it cannot leave even with its volumes, as a clause.
+    /// Returns its owner, if both can only move together.
+    pub(crate) fn owner<'a>(&self, neighbours: &'a [Neighbour]) -> Option<&'a Container> {
+        let mut all = neighbours.iter().filter(|_| self.takes_sidecars);
+        let owner = all.find(|other| self.dependencies.is_sidecar_of(&other.listed))?;
+        owner
+            .dependencies
+            .joined
+            .is_empty()
+            .then_some(&owner.listed)
+    }
+
+    /// Iterates over the containers whose [owner](Self::owner) it is.
+    pub(crate) fn sidecars<'a>(
+        &'a self,
+        neighbours: &'a [Neighbour],
+    ) -> impl Iterator<Item = &'a Container> + Clone {
+        let is_owner = self.takes_sidecars && self.dependencies.joined.is_empty();
+        let is_sidecar =
+            move |other: &&Neighbour| is_owner && other.dependencies.is_sidecar_of(&self.inspected);
+        neighbours
+            .iter()
+            .filter(is_sidecar)
+            .map(|other| &other.listed)
+    }
+
+    /// Returns the ports of its successor, or else why it cannot leave even with its volumes, its owner and its sidecars, as a clause.
     pub(crate) fn check(&self, neighbours: &[Neighbour]) -> Result<Option<HomePorts>, String> {
         if let Some(obstacle) = self.obstacle(neighbours) {
             return Err(obstacle);
@@ -46,7 +73,11 @@ impl Emigrant {
 
     fn obstacle(&self, neighbours: &[Neighbour]) -> Option<String> {
         let (container, dependencies) = (&self.inspected, &self.dependencies);
-        let mut others = (neighbours.iter()).filter(|other| other.listed.id() != container.id());
+        let owner = self.owner(neighbours);
+        let replica = self.sidecars(neighbours).chain(owner).chain([container]);
+        let is_other =
+            |other: &&Neighbour| replica.clone().all(|own| own.id() != other.listed.id());
+        let mut others = neighbours.iter().filter(is_other);
         let is_needed = |other: &&Neighbour| dependencies.needs_container(&other.listed);
         let is_dependent = |other: &&Neighbour| other.dependencies.needs_container(container);
         let shared = &self.cluster_networks;
@@ -54,6 +85,8 @@ impl Emigrant {
         let data = container.data();
         Some(if !container.is_placed() {
             "it was not created through the cluster endpoint".to_owned()
+        } else if container.labels().is_global() {
+            GLOBAL.to_owned()
         } else if let Some(path) = data.iter().find(|data| data.kind == DataKind::Path) {
             format!("it uses {path}")
         } else if container.labels().is_one_off() {
@@ -66,7 +99,12 @@ impl Emigrant {
             format!("it uses {}", feature.name)
         } else if let Some(other) = others.clone().find(is_needed) {
             format!("it needs the container {} on its node", other.listed.name())
-        } else if let Some(other) = dependencies.joined.first() {
+        } else if let Some(owner) =
+            owner.filter(|owner| owner.is_running() != container.is_running())
+        {
+            // Nothing would repeat the work of a sidecar that has prepared the namespaces, and ended.
+            format!("only one of {} and {} runs", owner.name(), container.name())
+        } else if let Some(other) = dependencies.joined.first().filter(|_| owner.is_none()) {
             format!("it needs the container {other:.12} on its node")
         } else if let Some(other) = others.find(is_dependent) {
             format!("{} needs it on its node", other.listed.name())
@@ -122,6 +160,8 @@ impl Emigrant {
         let port_labels = [label::PUBLISHED, label::INGRESS, label::PORT];
         let has_label = port_labels.iter().any(|name| labels.is_set(name));
         let has_ports = has_label || !self.settings.bindings().is_empty();
-        self.inspected.is_running() && !self.settings.has_restart_policy() && !has_ports
+        let is_server =
+            self.settings.has_restart_policy() || has_ports || self.settings.owner().is_some();
+        self.inspected.is_running() && !is_server
     }
 }

@@ -57,7 +57,11 @@ impl ContainerRequest {
     }
 
     pub(crate) fn is_disposable(&self) -> bool {
-        policy::is_disposable(self.labels()) == Ok(true)
+        policy::is_disposable(self.labels()) == Ok(true) || self.is_global()
+    }
+
+    pub(crate) fn is_global(&self) -> bool {
+        policy::is_global(self.labels()) == Ok(true)
     }
 
     /// Whether it has the label `arpanet.group`.
@@ -72,10 +76,10 @@ impl ContainerRequest {
         names.filter(|name| !name.is_empty()).collect()
     }
 
-    /// Returns the bind mounts whose content differs between hosts. Writable ones are first.
+    /// Returns the bind mounts whose content differs between hosts. Writable ones are first; a global service has none.
     pub(crate) fn paths(&self) -> Vec<Mount> {
         let mut paths = self.mounts.clone();
-        paths.retain(Mount::is_host_path);
+        paths.retain(|mount| mount.is_host_path() && !(mount.is_writable && self.is_global()));
         paths.sort_by_key(|mount| !mount.is_writable);
         paths
     }

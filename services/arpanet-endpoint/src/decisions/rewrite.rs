@@ -51,6 +51,9 @@ impl Rewrite<'_> {
         if image.has_label(label::DISPOSABLE) && !self.survey.request.is_disposable() {
             settings.set_label(label::DISPOSABLE, false);
         }
+        if image.has_label(label::MODE) && !self.survey.request.is_global() {
+            settings.set_label(label::MODE, policy::REPLICATED);
+        }
         if image.has_label(label::UNHEALTHY)
             && !self.survey.request.labels().is_set(label::UNHEALTHY)
         {

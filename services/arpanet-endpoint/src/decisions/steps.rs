@@ -201,6 +201,8 @@ impl<'a> Situation<'a> {
                 replica.successor().is_none() && replica.members.iter().any(has_predecessor);
             (current.is_broken && is_on_trial).then_some(current)
         });
+        let successors = replicas.iter().filter_map(Replica::successor);
+        let broken = broken.chain(successors.filter(|next| self.verdict(next) == Some(false)));
         let is_complete = replicas.iter().all(|replica| replica.successor().is_none());
         let old = || self.in_place(Place::Old).filter(|_| is_complete);
         let running = old().filter(|member| member.is_running && !member.is_lost);

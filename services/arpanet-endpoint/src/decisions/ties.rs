@@ -58,6 +58,10 @@ impl<'a> Ties<'a> {
             causes: Vec::from_iter(survey.ties.iter().filter_map(|found| found.cause.clone())),
             has_port_tie: false,
         };
+        if request.is_global() {
+            ties.add_files_of_project();
+            return Ok(ties);
+        }
         ties.add_volumes();
         ties.add_paths()?;
         let mounted = (survey.mounted_images.iter()).map(|(name, image)| (name.as_str(), image));
@@ -134,6 +138,15 @@ impl<'a> Ties<'a> {
         self.causes.extend(cause.filter(|_| is_of_compose));
     }
 
+    /// The other paths of a global service are those of each host.
+    fn add_files_of_project(&mut self) {
+        for readiness in self.survey.files.mounts.values() {
+            if let Readiness::Copyable(original) = readiness {
+                self.copies.push(original.clone());
+            }
+        }
+    }
+
     fn add_paths(&mut self) -> Result<()> {
         let (request, survey, mut causes) = (&self.survey.request, self.survey, Vec::new());
         let owner = ServiceId::owner_of_paths(&request.name, request.labels());
@@ -200,6 +213,13 @@ impl<'a> Ties<'a> {
         let mut preferences = Vec::new();
         let mut prefer =
             |node, reason: &str| preferences.push(Preference::new(node, reason.to_owned()));
+        if request.is_global() {
+            let earlier = survey.live_predecessor().map(|(node, _)| node);
+            for node in earlier.into_iter().chain([survey.entry]) {
+                prefer(node, "has the original of a global service");
+            }
+            return preferences;
+        }
         if let Some(feature) = request.dependencies.feature_with(Pull::PrefersEntry) {
             let reason = format!("is the client's host, and the container uses {feature}");
             prefer(survey.entry, &reason);

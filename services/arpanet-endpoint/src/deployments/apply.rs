@@ -31,8 +31,9 @@ use crate::model::{
 };
 use crate::services::creation::{self, Created};
 use crate::services::replacement::driver::Driver;
+use crate::services::replacement::ending::End;
 use crate::services::replacement::{groups, listing, members, readiness};
-use crate::services::{Services, ports, start};
+use crate::services::{Services, global, ports, start};
 use crate::transport::{ClusterLock, Lease, Parameters, RETRY_INTERVAL};
 
 /// The number of containers that are created at a time.
@@ -241,7 +242,37 @@ impl Call {
         join_all(Vec::from_iter(confirmations))
             .await
             .into_iter()
-            .collect()
+            .collect::<Result<()>>()?;
+        Box::pin(self.spread()).await
+    }
+
+    /// Gives the other nodes their copies if the service is global, and removes them if it has no replica.
+    async fn spread(&self) -> Result<()> {
+        let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
+        let (service, removals) = (self.template.service(), inventories.removals());
+        let is_original = |known: &&ContainerSummary| {
+            global::is_original(*known)
+                && known.unit() == service
+                && known.place() == Place::Current
+                && !removals.covers(*known)
+        };
+        let mut originals = nodes
+            .iter()
+            .filter_map(|node| Some((node.address, node.containers().find(is_original)?)));
+        if let Some((node, original)) = originals.next() {
+            let spread = global::spread(nodes.live_engine(node)?, &original.id).await;
+            spread
+                .map_err(|error| error.with_hint("correct the cause, or apply another version"))?;
+        } else if !global::copies(inventories, &service.to_string()).is_empty() {
+            global::end_family(
+                inventories,
+                service.to_string(),
+                &End::Removal { is_forced: false },
+                false,
+            )
+            .await?;
+        }
+        Ok(())
     }
 
     /// Waits until the other members of its group are ready, if the call replaces a container.

@@ -10,8 +10,10 @@ use super::{check_not_composed, provisions};
 use crate::docker::{Container, Labels};
 use crate::error::{Fault, Optional, Result};
 use crate::model::{AnyContainer, ContainerSummary, DataKind, Removal, ServiceId, Transfer};
-use crate::services::Services;
 use crate::services::replacement::driver::Driver;
+use crate::services::replacement::ending::End;
+use crate::services::replacement::listing;
+use crate::services::{Services, global};
 use crate::transport::{ClusterLock, Engine, Node, RemovalOptions, Selection};
 use crate::volumes;
 
@@ -22,6 +24,17 @@ pub(super) async fn remove(
 ) -> Result<ServiceRemoval> {
     let (site, inventories) = (&services.site, &services.inventories);
     let _turn = site.lock(ClusterLock::Apply(service.clone())).await?;
+    let mut copies = global::copies(inventories, &service.to_string());
+    let is_global =
+        |known: &ContainerSummary| known.unit() == service && global::is_original(known);
+    let _copies_lease = match !copies.is_empty() || site.nodes().containers().any(is_global) {
+        true => {
+            check_not_composed(&service, &listing::list(inventories, &service).await?)?;
+            let end = End::Removal { is_forced: false };
+            Some(global::end_family(inventories, service.to_string(), &end, with_volumes).await?)
+        }
+        false => None,
+    };
     let mut driver = Driver::lock(inventories, service.clone()).await?;
     let members = driver.members().await?;
     check_not_composed(&service, &members)?;
@@ -102,6 +115,11 @@ pub(super) async fn remove(
         }
     }
     provisions::release_network(&services, service.project().unwrap_or_default()).await;
+    let pending = copies.extract_if(.., |(node, _)| node.engine.is_none());
+    report.pending.extend(pending.map(|(_, copy)| copy.name));
+    report
+        .removed
+        .extend(copies.into_iter().map(|(_, copy)| copy.name));
     report.removed.sort();
     Ok(report)
 }

@@ -76,6 +76,11 @@ impl Container {
         self.labels().mark_keeper(self.name())
     }
 
+    /// Whether it is a keeper or set aside, so that neither clients nor inventories have it.
+    pub(crate) fn is_unlisted(&self) -> bool {
+        self.is_keeper() || self.labels().mark_aside(self.name())
+    }
+
     pub(crate) fn image_name(&self) -> &str {
         self.config()["Image"].text()
     }

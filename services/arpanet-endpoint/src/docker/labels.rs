@@ -33,6 +33,12 @@ pub(crate) const GENERATION: &str = "arpanet.placement.generation";
 pub(crate) const REQUEST: &str = "arpanet.placement.request";
 /// The ids by which clients can still know a container that has moved or was restored, separated by commas.
 pub(crate) const FORMER_IDS: &str = "arpanet.placement.former-ids";
+/// Marks a container of a [global service](crate::services::global). The value is the key of its original, a space, and its [family](crate::model::AnyContainer::family).
+pub(crate) const ORIGINAL: &str = "arpanet.placement.original";
+/// The keys of the sidecars that have moved with the container, separated by commas.
+pub(crate) const SIDECARS: &str = "arpanet.placement.sidecars";
+/// The end of the name of a container that is [set aside](crate::services::aside).
+pub(crate) const ASIDE_SUFFIX: &str = ".set-aside";
 /// Marks a [keeper](crate::keepers). It lacks the usual prefix, so that runtimes ignore the container.
 pub(crate) const KEEPER: &str = label::KEEPER;
 /// The start of the name of each keeper.
@@ -47,6 +53,8 @@ pub(crate) const COMPOSE_PREFIX: &str = "com.docker.compose.";
 pub(crate) const PROJECT: &str = "com.docker.compose.project";
 pub(crate) const SERVICE: &str = "com.docker.compose.service";
 pub(crate) const NUMBER: &str = "com.docker.compose.container-number";
+/// The [dependencies](Dependency) of the container's service.
+const DEPENDS_ON: &str = "com.docker.compose.depends_on";
 /// Marks the container of a `pre_start` hook.
 pub(crate) const HOOK: &str = "com.docker.compose.hook";
 /// The name of a volume or a network within its project.
@@ -89,6 +97,16 @@ pub(super) fn requests_address(config: &Value) -> bool {
     labels.has(label::NET)
         || labels.has(label::IP)
         || variables.any(|variable| variable.starts_with(label::WEAVE_CIDR))
+}
+
+/// An item of `depends_on`. Compose adds one that restarts for the owner of a sidecar.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Dependency<'a> {
+    pub(crate) service: &'a str,
+    pub(crate) awaits_health: bool,
+    pub(crate) awaits_completion: bool,
+    /// Whether Compose stops the container before it replaces the service.
+    pub(crate) restarts: bool,
 }
 
 /// The labels of a container, a volume or an event.
@@ -138,6 +156,48 @@ impl<'a> Labels<'a> {
     /// Whether the container with this name is a keeper. An image can give it the label, but not the name.
     pub(crate) fn mark_keeper(self, name: &str) -> bool {
         name.starts_with(KEEPER_PREFIX) && self.has(KEEPER)
+    }
+
+    /// Whether the container with this name is [set aside](crate::services::aside).
+    pub(crate) fn mark_aside(self, name: &str) -> bool {
+        name.ends_with(ASIDE_SUFFIX) && self.has(PROJECT)
+    }
+
+    pub(crate) fn dependencies(self) -> impl Iterator<Item = Dependency<'a>> {
+        self.get(DEPENDS_ON).split(',').filter_map(|item| {
+            let mut parts = item.split(':');
+            let (service, condition) = (parts.next()?, parts.next()?);
+            Some(Dependency {
+                service,
+                awaits_health: condition == "service_healthy",
+                awaits_completion: condition == "service_completed_successfully",
+                restarts: parts.next() == Some("true"),
+            })
+        })
+    }
+
+    /// Returns the two parts of [`ORIGINAL`].
+    pub(crate) fn original(self) -> Option<(&'a str, &'a str)> {
+        self.get(ORIGINAL).split_once(' ')
+    }
+
+    /// Whether it is the original of a global service, or a copy of that.
+    pub(crate) fn is_global(self) -> bool {
+        self.original().is_some()
+    }
+
+    pub(crate) fn is_global_copy(self) -> bool {
+        self.original().is_some_and(|(key, _)| key != self.get(ID))
+    }
+
+    /// Iterates over the keys in [`SIDECARS`].
+    pub(crate) fn sidecars(self) -> impl Iterator<Item = &'a str> {
+        self.get(SIDECARS).split(',').filter(|key| !key.is_empty())
+    }
+
+    /// Whether it runs a single command or a hook in the name of a service.
+    pub(crate) fn is_command(self) -> bool {
+        self.is_one_off() || self.is_set(HOOK)
     }
 
     pub(crate) fn is_one_off(self) -> bool {

@@ -12,6 +12,9 @@ use super::{Json, Labels, fields, labels};
 /// The fields that can name a namespace of the host or of another container.
 const NAMESPACES: [&str; 5] = ["NetworkMode", "PidMode", "IpcMode", "UTSMode", "Cgroup"];
 
+/// The start of their values for another container.
+const CONTAINER_MODE: &str = "container:";
+
 /// The settings of a container in each of its networks, by the names of the networks.
 pub(crate) type Endpoints = BTreeMap<String, Value>;
 
@@ -101,6 +104,11 @@ impl Settings {
     /// Whether the engine starts the container again after each exit, unless a client has stopped it.
     pub(crate) fn restarts_always(&self) -> bool {
         ["always", "unless-stopped"].contains(&self.restart_policy().field("Name").text())
+    }
+
+    /// Whether the engine can start the container after a reboot, although a client has stopped it.
+    pub(crate) fn outlasts_stop(&self) -> bool {
+        self.has_restart_policy() && self.restart_policy().field("Name") != "unless-stopped"
     }
 
     pub(crate) fn stop_timeout(&self) -> Option<Duration> {
@@ -238,13 +246,50 @@ impl Settings {
         (self.host("ExtraHosts").texts()).any(|entry| entry.ends_with("host-gateway"))
     }
 
+    fn namespace_owners(&self) -> impl Iterator<Item = &str> {
+        let modes = NAMESPACES.iter().map(|field| self.host(field).text());
+        modes.filter_map(|mode| mode.strip_prefix(CONTAINER_MODE))
+    }
+
     /// Returns the names or ids of the containers whose namespaces or volumes it uses.
     pub(crate) fn joined_containers(&self) -> BTreeSet<String> {
-        let modes = NAMESPACES.iter().map(|field| self.host(field).text());
-        let owners = modes.filter_map(|mode| mode.strip_prefix("container:"));
         let sources = self.host("VolumesFrom").texts();
         let sources = sources.filter_map(|source| source.split(':').next());
-        owners.chain(sources).map(str::to_owned).collect()
+        self.namespace_owners()
+            .chain(sources)
+            .map(str::to_owned)
+            .collect()
+    }
+
+    /// Returns the name or the id of its *owner* if it is a *sidecar*: it uses namespaces of one container, and volumes of none.
+    pub(crate) fn owner(&self) -> Option<&str> {
+        let owner = self.namespace_owners().next()?;
+        let is_only = self.namespace_owners().all(|other| other == owner);
+        (is_only && self.host("VolumesFrom").items().is_empty()).then_some(owner)
+    }
+
+    /// Whether it has the network and the host name of another container.
+    pub(crate) fn shares_network(&self) -> bool {
+        self.host("NetworkMode").text().starts_with(CONTAINER_MODE)
+    }
+
+    /// Gives a sidecar another owner.
+    pub(crate) fn set_owner(&mut self, id: &str) {
+        for field in NAMESPACES {
+            if self.host(field).text().starts_with(CONTAINER_MODE) {
+                *self.host_mut(field) = format!("{CONTAINER_MODE}{id}").into();
+            }
+        }
+        // An inspection has these from the owner and from the image. A creation must not have them.
+        if self.shares_network() {
+            for field in ["Hostname", "Domainname", "ExposedPorts"] {
+                *self.json.field_mut(field) = Value::Null;
+            }
+        }
+    }
+
+    pub(crate) fn has_stop_signal(&self) -> bool {
+        self.json.field("StopSignal").has_value()
     }
 
     /// Returns the aliases of each container that it links to. An inspection writes a link as `/TARGET:/CONTAINER/ALIAS`.

@@ -53,6 +53,7 @@ impl FileBundle {
                     bundle.originals.push(original.clone());
                     bundle.mounted.push(path.into());
                 }
+                _ if all_labels.is_global() => {}
                 Some(Readiness::Uncopyable(reason)) => {
                     return Err(format!("it mounts {path}, and {reason}"));
                 }

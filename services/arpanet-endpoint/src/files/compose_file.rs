@@ -3,7 +3,7 @@
 //! Only the requests define the containers. The files decide only whether volumes and paths stay on
 //! the entry node, which is the default.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -36,6 +36,8 @@ pub(super) struct Outline {
     pub(super) read_beside_volumes: Vec<PathBuf>,
     /// The files of configs and secrets.
     pub(super) files: Vec<PathBuf>,
+    /// The services with `deploy.mode: global`.
+    pub(super) global_services: BTreeSet<String>,
 }
 
 /// A service, from all files that mention it.
@@ -88,6 +90,9 @@ impl Outline {
         for (name, settings) in all("services") {
             let service = services.entry(name).or_default();
             outline.add_mounts(service, settings, directory);
+            if settings["deploy"]["mode"] == "global" {
+                outline.global_services.insert(name.clone());
+            }
             let mut links = settings["links"].items().iter();
             outline.ties_volumes |= links.any(|link| link.text().contains(':'))
                 || JOINING_KEYS.iter().any(|key| !settings[key].is_null());
@@ -241,6 +246,7 @@ mod tests {
             written: vec!["/srv/shop/www".into()],
             read_beside_volumes: vec!["/srv/shop/init".into()],
             files: vec!["/srv/key".into()],
+            global_services: BTreeSet::new(),
         };
         assert_eq!(outline(second), expected);
     }

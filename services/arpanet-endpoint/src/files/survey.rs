@@ -1,6 +1,6 @@
 //! Finds out on the entry node which mounts of a new container can be copied, and whether its project's volumes can be on another node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -35,6 +35,8 @@ pub(crate) struct ProjectFiles {
     pub(crate) mounts: BTreeMap<String, Readiness>,
     /// Whether a container with a volume of the project can need the entry node.
     pub(crate) ties_volumes: bool,
+    /// The services with `deploy.mode: global`.
+    pub(crate) global_services: BTreeSet<String>,
 }
 
 impl ProjectFiles {
@@ -53,9 +55,11 @@ impl ProjectFiles {
             }
         }
         let directory = all_labels.get(labels::WORKING_DIR);
+        // The first replica of a service gets the warning about `deploy.mode`.
+        let is_first = all_labels.get(labels::NUMBER) == "1" && !all_labels.has(labels::ID);
         // If the client runs on another computer, this host does not have the project's directory.
         if !Path::new(directory).is_absolute()
-            || !(has_new_volume || paths.iter().any(|mount| !mount.is_writable))
+            || !(is_first || has_new_volume || paths.iter().any(|mount| !mount.is_writable))
             || site.host.has_path(directory).await == Some(false)
         {
             return files;
@@ -152,6 +156,7 @@ impl Project {
         let mut beside_volumes = outline.read_beside_volumes.iter().chain(&outline.files);
         files.ties_volumes =
             has_new_volume && (outline.ties_volumes || beside_volumes.any(is_tied));
+        files.global_services = outline.global_services;
         Some(files)
     }
 }

@@ -17,7 +17,7 @@ use super::duplicates::{self, Contender, UNRANKED};
 use super::outlook::Outlook;
 use super::tracker::Discovered;
 use super::{Inventories, records, vanished};
-use crate::docker::labels;
+use crate::docker::{Labels, labels};
 use crate::error::{Error, Result};
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, EngineInfo, Generation, Inventory, Order, Place,
@@ -254,12 +254,16 @@ fn summarize(
         }
     }
     for ((name, project), entries) in services {
-        let mut service = ApplicationService::new(name, project, describe_containers(&entries));
+        let mut containers = describe_containers(&entries);
+        add_gaps(&mut containers, &entries);
+        let mut service = ApplicationService::new(name, project, containers);
         service.deploy =
             describe_transfer(&entries, &transfers, members).or_else(|| describe_deploy(&entries));
-        service.is_applied = entries
-            .iter()
-            .all(|entry| entry.container.labels().is_applied());
+        let all_labels = entries.iter().map(|entry| entry.container.labels());
+        let mut originals = all_labels
+            .filter(|labels| !labels.is_global_copy())
+            .peekable();
+        service.is_applied = originals.peek().is_some() && originals.all(Labels::is_applied);
         applications.services.push(service);
     }
     (applications, hidden)
@@ -330,6 +334,25 @@ fn describe_containers(entries: &[Entry<'_>]) -> Vec<ServiceContainer> {
     entries.iter().map(describe).collect()
 }
 
+/// Adds the copies that a global service lacks, and marks the outdated ones.
+fn add_gaps(containers: &mut Vec<ServiceContainer>, entries: &[Entry<'_>]) {
+    for entry in entries
+        .iter()
+        .filter(|entry| entry.condition.state.is_running())
+    {
+        for (node, reason) in entry.container.gaps() {
+            let outdated = containers.extract_if(.., |other| other.node == node).last();
+            let name = outdated.map_or_else(
+                || format!("the copy of {}", entry.container.name),
+                |own| own.name,
+            );
+            let mut gap = ServiceContainer::new(node, name, ServingState::Crashed, Some(reason));
+            gap.cause = Some(Cause::NotSpread);
+            containers.push(gap);
+        }
+    }
+}
+
 fn describe_transfer(
     entries: &[Entry<'_>],
     transfers: &Transfers,
@@ -363,6 +386,12 @@ fn describe_deploy(entries: &[Entry<'_>]) -> Option<Deploy> {
     let generations = (entries.iter()).filter_map(|entry| entry.container.generation());
     let latest = generations.max_by_key(|generation| generation.number);
     let kind = match latest.unwrap_or_default().order {
+        _ if entries
+            .iter()
+            .any(|entry| entry.container.labels().is_global()) =>
+        {
+            DeployKind::Deploy
+        }
         Order::Failover => DeployKind::Failover,
         order if order.is_move() => DeployKind::Move,
         _ => DeployKind::Deploy,

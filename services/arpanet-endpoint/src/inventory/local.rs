@@ -194,7 +194,7 @@ impl LocalInventory {
             false if ids.is_empty() => unchanged,
             false => [unchanged, engine.containers(Selection::Ids(&ids)).await?].concat(),
         };
-        list.retain(|listed| !listed.is_keeper());
+        list.retain(|listed| !listed.is_unlisted());
         (inventories.last_seen.lock()).update(|id| changes.concerns(id), &list);
         let data = Vec::from_iter(list.iter().map(Container::data));
         let networks = match data.iter().all(Vec::is_empty) {

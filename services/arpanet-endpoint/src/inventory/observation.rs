@@ -20,8 +20,8 @@ const MAX_LABEL_BYTES: usize = 600;
 const MAX_DATA_BYTES: usize = 2_000;
 /// The labels that a summary leaves out, because they are long, can be secret, or are added in a normal form.
 #[rustfmt::skip]
-const OMITTED_LABELS: [&str; 7] = [
-    label::PLACEMENT, label::CHECK, label::FORMER_ADDRESSES, labels::GENERATION, labels::SPEC, labels::FILES, labels::REQUEST,
+const OMITTED_LABELS: [&str; 8] = [
+    label::PLACEMENT, label::CHECK, label::FORMER_ADDRESSES, labels::GENERATION, labels::SPEC, labels::FILES, labels::REQUEST, labels::SIDECARS,
 ];
 /// The labels that a summary keeps first, beside those of the placement.
 const NEEDED_LABELS: [&str; 7] = [
@@ -87,6 +87,10 @@ impl Observation<'_> {
                 data,
                 rank: created.saturating_mul(1000),
                 protection: self.previous.and_then(|old| old.protection().cloned()),
+                gaps: self
+                    .previous
+                    .map(ContainerSummary::gaps)
+                    .unwrap_or_default(),
             }),
             data: first,
         }

@@ -22,7 +22,7 @@ use super::{Inventories, StoredState};
 use crate::docker::{ApiVersion, ApiVersions, Container, Json, Labels, is_anonymous, labels};
 use crate::error::{Error, Result};
 use crate::images::{ImageCatalog, local};
-use crate::model::{Capability, EngineInfo, Inventory, Protection, ServiceId};
+use crate::model::{Capability, Details, EngineInfo, Inventory, ServiceId};
 use crate::transport::requests::Refresh;
 use crate::transport::{JsonLines, Request, history};
 
@@ -373,19 +373,19 @@ impl Inventories {
         }
     }
 
-    /// Publishes the deputies of a container of this node.
-    pub(crate) async fn set_protection(
+    /// Publishes what its engine does not know about a container of this node, such as its deputies.
+    pub(crate) async fn amend_details(
         &self,
         id: &str,
-        protection: Option<Protection>,
+        change: impl FnOnce(&mut Details),
     ) -> Result<()> {
-        let protect = |own: &mut Inventory| {
+        let amend = |own: &mut Inventory| {
             let known = own.containers.get_mut(id);
             if let Some(details) = known.and_then(|known| known.details.as_mut()) {
-                details.protection = protection;
+                change(details);
             }
         };
-        self.amend(protect).await
+        self.amend(amend).await
     }
 
     /// Publishes why the engine keeps refusing to remove an object, such as "the volume db". `None` withdraws that.

@@ -1,4 +1,6 @@
 //! The one rule for data: a container has data if it has a named volume of any driver, a writable bind mount, or an anonymous volume.
+//!
+//! The paths and anonymous volumes of a global service are no data, because each host has its own.
 
 use std::collections::BTreeSet;
 
@@ -52,7 +54,9 @@ pub(crate) fn data_of(mounts: &[Mount], labels: Labels<'_>) -> Vec<Data> {
 impl DataKind {
     /// Returns `None` for a mount that is no data of a container with these labels.
     fn of(mount: &Mount, labels: Labels<'_>) -> Option<Self> {
-        if mount.is_anonymous() {
+        if (mount.is_anonymous() || mount.is_bind()) && policy::is_global(labels) == Ok(true) {
+            None
+        } else if mount.is_anonymous() {
             (policy::is_disposable(labels) != Ok(true)).then_some(Self::Anonymous)
         } else if mount.is_bind() {
             (mount.is_writable && mount.is_host_path()).then_some(Self::Path)

@@ -44,7 +44,8 @@ impl ServiceId {
 
     pub(crate) fn of(name: &str, labels: Labels<'_>) -> Self {
         // Each container of an image that Compose has built inherits the project and the service, but not the hash.
-        let is_in_project = labels.is_set(labels::PROJECT) && labels.is_set(labels::CONFIG_HASH);
+        let is_in_project = labels.is_set(labels::PROJECT)
+            && (labels.is_set(labels::CONFIG_HASH) || labels.is_global_copy());
         let declared = Self::declared(labels).filter(|_| is_in_project);
         match (declared, labels.service()) {
             _ if labels.is_one_off() => Self::Single(name.to_owned()),
@@ -185,10 +186,19 @@ pub(crate) trait AnyContainer {
         (has_ingress || !matches!(service, ServiceId::Single(_))).then_some(service)
     }
 
-    /// Returns the containers that are replaced and rolled back together with it. Outside of a project, each name is on its own.
+    /// Returns the name by which the copies of a global service outlast their original: that of its service in a project, or else its own.
+    fn family(&self) -> String {
+        match self.labels().original() {
+            Some((_, family)) => family.to_owned(),
+            None => self.unit().to_string(),
+        }
+    }
+
+    /// Returns the containers that are replaced and rolled back together with it. Outside of a project, each name is on its own,
+    /// and so is each copy of a global service.
     fn unit(&self) -> ServiceId {
         match ServiceId::of(self.name(), self.labels()) {
-            service @ ServiceId::InProject { .. } => service,
+            service @ ServiceId::InProject { .. } if !self.labels().is_global_copy() => service,
             _ => ServiceId::Single(Place::of(self.name(), self.labels(), false).0.to_owned()),
         }
     }

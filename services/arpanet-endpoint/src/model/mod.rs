@@ -25,5 +25,5 @@ pub(crate) use self::inventory::{
 pub(crate) use self::member::{Generation, Member, Order};
 pub(crate) use self::stamp::{OriginalRequest, Stamp, published_label};
 pub(crate) use self::summary::{ContainerSummary, Details, Protection};
-pub(crate) use self::ties::{Dependencies, Pull};
+pub(crate) use self::ties::{Dependencies, Pull, means};
 pub(crate) use self::transfer::{Transfer, Transfers};

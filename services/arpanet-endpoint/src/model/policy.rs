@@ -10,6 +10,7 @@ use crate::error::{Error, Result};
 
 pub(crate) const START_FIRST: &str = "start-first";
 pub(crate) const STOP_FIRST: &str = "stop-first";
+pub(crate) const REPLICATED: &str = "replicated";
 pub(crate) const IGNORE_HEALTH: &str = "ignore";
 /// The time for which a container with `arpanet.unhealthy=restart` can be unhealthy.
 const RESTART_DELAY: Duration = Duration::from_secs(60);
@@ -49,7 +50,14 @@ pub(crate) fn starts_first(labels: Labels<'_>) -> Result<Option<bool>> {
 /// Reads `arpanet.socket`. Returns whether the container gets the socket of its engine in place of that of the endpoint.
 pub(crate) fn keeps_engine_socket(labels: Labels<'_>) -> Result<bool> {
     let values = [("cluster", false), ("engine", true)];
-    Ok(choose(labels, label::SOCKET, &values)? == Some(true))
+    // With the endpoint, each agent of a global service would see the containers of all hosts.
+    Ok(choose(labels, label::SOCKET, &values)?.unwrap_or(is_global(labels) == Ok(true)))
+}
+
+/// Reads `arpanet.mode`. A command or a hook of a global service runs only once.
+pub(crate) fn is_global(labels: Labels<'_>) -> Result<bool> {
+    let values = [("global", true), (REPLICATED, false)];
+    Ok(choose(labels, label::MODE, &values)? == Some(true) && !labels.is_command())
 }
 
 /// Reads `arpanet.disposable`.
@@ -64,7 +72,7 @@ pub(crate) fn fails_over(labels: Labels<'_>) -> Result<Option<bool>> {
 
 /// Whether its label requests failover for a container, or else the setting for restart policies can.
 pub(crate) fn requests_failover(labels: Labels<'_>, settings: FailoverSettings) -> bool {
-    (fails_over(labels).ok().flatten()).unwrap_or(settings.by_restart_policy)
+    !labels.is_global() && (fails_over(labels).ok().flatten()).unwrap_or(settings.by_restart_policy)
 }
 
 /// Reads `arpanet.update.timeout`.
@@ -108,6 +116,7 @@ fn validate_group(labels: Labels<'_>) -> Result<()> {
 
 /// Fails for the first of these labels that has an invalid value.
 pub(crate) fn validate(labels: Labels<'_>) -> Result<()> {
+    is_global(labels)?;
     keeps_engine_socket(labels)?;
     is_disposable(labels)?;
     update_timeout(labels)?;

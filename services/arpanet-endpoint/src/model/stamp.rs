@@ -55,6 +55,9 @@ pub(crate) struct Stamp {
     pub(crate) former_addresses: Vec<AppAddr>,
     pub(crate) former_id: String,
     pub(crate) files: String,
+    /// See [`labels::ORIGINAL`].
+    pub(crate) global: String,
+    pub(crate) sidecars: Vec<String>,
     pub(crate) original: OriginalRequest,
     /// The ports that open on the container's home node.
     pub(crate) published: Option<HomePorts>,
@@ -82,6 +85,8 @@ impl Stamp {
             (label::FORMER_ADDRESSES, Some(former_addresses)),
             (labels::FORMER_IDS, Some(self.former_id)),
             (labels::FILES, Some(self.files)),
+            (labels::ORIGINAL, Some(self.global)),
+            (labels::SIDECARS, Some(self.sidecars.join(","))),
             (labels::REQUEST, Some(self.original.into_label(&self.key))),
             (label::PUBLISHED, published),
             (labels::PORTS, Some(bound.join(","))),

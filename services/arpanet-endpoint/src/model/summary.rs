@@ -1,6 +1,6 @@
 //! A container as its node describes it to the other nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::NodeAddr;
 use arpanet_core::application::ServingState;
@@ -51,6 +51,9 @@ pub(crate) struct Details {
     /// `None` unless failover was requested for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) protection: Option<Protection>,
+    /// For the original of a global service, why nodes that fit it lack its version. Each reason is the end of a sentence about the copy.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) gaps: BTreeMap<NodeAddr, String>,
 }
 
 /// The state of a container for which failover was requested.
@@ -115,6 +118,13 @@ impl ContainerSummary {
 
     pub(crate) fn protection(&self) -> Option<&Protection> {
         self.details.as_ref()?.protection.as_ref()
+    }
+
+    /// See [`Details::gaps`].
+    pub(crate) fn gaps(&self) -> BTreeMap<NodeAddr, String> {
+        (self.details.as_ref())
+            .map(|details| details.gaps.clone())
+            .unwrap_or_default()
     }
 
     pub(crate) fn deputies(&self) -> &[NodeAddr] {

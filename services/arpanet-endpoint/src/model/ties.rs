@@ -73,6 +73,8 @@ pub(crate) struct Dependencies {
     pub(crate) networks: BTreeSet<String>,
     /// The names or ids of the containers whose namespaces or volumes it uses.
     pub(crate) joined: BTreeSet<String>,
+    /// See [`Settings::owner`].
+    owner: Option<String>,
     /// The aliases of each container that it links to.
     links: BTreeMap<String, BTreeSet<String>>,
     project: String,
@@ -85,6 +87,7 @@ impl Dependencies {
             host_features: HOST_FEATURES.iter().filter(is_used).collect(),
             networks: settings.networks(),
             joined: settings.joined_containers(),
+            owner: settings.owner().map(str::to_owned),
             links: settings.links(),
             project: settings.labels().get(labels::PROJECT).to_owned(),
         }
@@ -122,11 +125,18 @@ impl Dependencies {
 
     /// Whether it refers to a container of its own node, and [needs](Self::needs) it there.
     pub(crate) fn needs_container(&self, other: &dyn AnyContainer) -> bool {
-        self.references().any(|reference| {
-            let is_id = reference.len() >= 12 && other.id().starts_with(reference);
-            (is_id || reference == other.name()) && self.needs(reference, other)
-        })
+        (self.references()).any(|reference| means(reference, other) && self.needs(reference, other))
     }
+
+    pub(crate) fn is_sidecar_of(&self, other: &dyn AnyContainer) -> bool {
+        self.owner.as_ref().is_some_and(|owner| means(owner, other))
+    }
+}
+
+/// Whether a name or an id is that of a container.
+pub(crate) fn means(reference: &str, container: &dyn AnyContainer) -> bool {
+    (reference.len() >= 12 && container.id().starts_with(reference))
+        || reference == container.name()
 }
 
 #[cfg(test)]

@@ -55,7 +55,10 @@ pub(super) fn ports_of(
     let on_all_nodes = BTreeSet::from_iter(without_home.map(|entry| entry.port));
     let (nodes, mut all) = (site.nodes(), BTreeMap::<_, BTreeSet<_>>::new());
     for owner in nodes.iter() {
-        for container in owner.containers() {
+        for container in owner
+            .containers()
+            .filter(|known| !known.labels().is_global())
+        {
             let labels = container.labels();
             let published = labels.home_ports();
             let (home, ports) = match published.filter(|_| !labels.is_set(labels::PORTS)) {

@@ -5,11 +5,14 @@
 //! - [`start`] starts a container with its files, [`addresses`] and [`ports`].
 //! - [`replacement`] hands a name over from one container to the next, for deploys, moves and failover.
 //! - [`relocation`] moves containers, and fails them over.
+//! - [`global`] gives each node a copy of a container, and [`aside`] keeps one that Compose has removed.
 //! - The [`reconciler`] runs everything that no request is waiting for.
 
 pub(crate) mod addresses;
+pub(crate) mod aside;
 pub(crate) mod builder;
 pub(crate) mod creation;
+pub(crate) mod global;
 mod homes;
 mod image_copies;
 pub(crate) mod ports;
@@ -50,6 +53,9 @@ pub(crate) struct Services {
     creations: parking_lot::Mutex<Vec<Creation>>,
     /// The dependencies of this node's containers by their ids, so that each is inspected only once for them.
     dependencies: parking_lot::Mutex<BTreeMap<String, Arc<Dependencies>>>,
+    /// The ids of this node's sidecars, with those of their owners, as of the last [survey](recipe::neighbours).
+    owners: parking_lot::Mutex<BTreeMap<String, String>>,
+    aside: aside::Registry,
     /// A start that prefers addresses holds this exclusively, until its container has them.
     starts: Arc<tokio::sync::RwLock<()>>,
 }
@@ -67,6 +73,8 @@ impl Services {
             images,
             creations: Default::default(),
             dependencies: Default::default(),
+            owners: Default::default(),
+            aside: Default::default(),
             starts: Arc::default(),
         });
         source::resume(&services.inventories).await;

@@ -18,7 +18,7 @@ use crate::error::{Error, Fault, Optional, Result};
 use crate::files::FileBundle;
 use crate::files::uploads::{self, Upload};
 use crate::images::ImageCatalog;
-use crate::model::{AnyContainer, DataKind, Dependencies};
+use crate::model::{AnyContainer, Capability, DataKind, Dependencies};
 use crate::transport::store::{self, Stored};
 use crate::transport::{Engine, Selection, Site, peer_requests};
 
@@ -50,6 +50,9 @@ pub(crate) struct Recipe {
     /// The volumes that arrive before it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) volumes: Vec<Mount>,
+    /// Its sidecars. In a transfer, each has its own arrival instead.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) sidecars: Vec<Recipe>,
 }
 
 /// The request for a successor.
@@ -61,35 +64,117 @@ pub(crate) struct Arrival {
 }
 
 impl Recipe {
-    pub(super) fn images(&self) -> impl Iterator<Item = &String> {
-        self.mounted_images.values().chain([&self.image])
+    /// Returns the ids of its images, and of those of its sidecars.
+    pub(super) fn images(&self) -> Vec<&String> {
+        let own = self.mounted_images.values().chain([&self.image]);
+        own.chain(self.sidecars.iter().flat_map(Self::images))
+            .collect()
+    }
+
+    pub(super) fn network_names(&self) -> Vec<&String> {
+        let of_sidecars = self.sidecars.iter().flat_map(Self::network_names);
+        self.networks.keys().chain(of_sidecars).collect()
     }
 }
+
+/// The names and ids of a container's images on this node. The container's own one is first.
+type Images = Vec<(String, String)>;
 
 /// A container of this node that is ready to leave.
 #[derive(Debug)]
 pub(super) struct Package {
     pub(super) arrival: Arrival,
-    /// The names and ids of its images on this node. The container's own one is first.
-    images: Vec<(String, String)>,
+    /// Those of the container, followed by those of each sidecar.
+    images: Vec<Images>,
 }
 
 impl Package {
+    /// Packs a container without data, together with its sidecars.
+    ///
     /// # Errors
     /// A conflict if the container cannot leave its node. Its message is a clause about the container.
-    pub(super) async fn new(
+    pub(super) async fn without_data(services: &Services, inspected: Container) -> Result<Self> {
+        let (site, neighbours) = (&services.site, neighbours(services).await?);
+        let pack = async |inspected: Container| match data_obstacle(&inspected) {
+            Some(obstacle) => Err(Error::conflict(obstacle)),
+            None => Self::checked(site, inspected, &neighbours).await,
+        };
+        let emigrant = describe(site, inspected.clone(), None);
+        if let Some(owner) = emigrant.owner(&neighbours) {
+            return Err(Error::conflict(format!(
+                "it needs the container {} on its node",
+                owner.name()
+            )));
+        }
+        let mut package = pack(inspected).await?;
+        for listed in Vec::from_iter(emigrant.sidecars(&neighbours)) {
+            let sidecar =
+                pack(site.local.inspect(listed.id()).await?)
+                    .await
+                    .map_err(|mut error| {
+                        error.message.insert_str(
+                            0,
+                            &format!("it shares a namespace with {}, and ", listed.name()),
+                        );
+                        error
+                    })?;
+            package.arrival.recipe.sidecars.push(sidecar.arrival.recipe);
+            package.images.extend(sidecar.images);
+        }
+        Ok(package)
+    }
+
+    /// Packs a container for a transfer of its volumes. Its owner and its sidecars must be among the `party`, which has ids.
+    pub(super) async fn for_transfer(
         services: &Services,
         inspected: Container,
-        with_volumes: bool,
+        party: &[String],
     ) -> Result<Self> {
-        let site = &services.site;
-        if let Some(obstacle) = data_obstacle(&inspected).filter(|_| !with_volumes) {
-            return Err(Error::conflict(obstacle));
+        let (site, neighbours) = (&services.site, neighbours(services).await?);
+        let emigrant = describe(site, inspected.clone(), None);
+        let is_left = |other: &&Container| !party.iter().any(|id| id == other.id());
+        let left = emigrant
+            .sidecars(&neighbours)
+            .chain(emigrant.owner(&neighbours))
+            .find(is_left);
+        match left {
+            Some(other) => Err(Error::conflict(format!(
+                "it shares a namespace with {}",
+                other.name()
+            ))),
+            None => Self::checked(site, inspected, &neighbours).await,
         }
+    }
+
+    /// Packs the original of a global service. Its copies lack the labels by which Compose would find them.
+    pub(super) async fn for_copies(site: &Site, inspected: Container) -> Result<Self> {
+        let request = stored_request(site, &inspected).await;
+        let files = FileBundle::find(site, &inspected)
+            .await
+            .map_err(Error::conflict)?;
+        let ports = inspected.labels().home_ports();
+        let mut emigrant = describe(site, inspected, request.as_ref());
+        let settings = &mut emigrant.settings;
+        settings.set_host_name(request.as_ref().map_or("", |own| own.settings.host_name()));
+        for name in [labels::CONFIG_HASH, labels::ONE_OFF] {
+            settings.remove_labels(name);
+        }
+        Self::new(site, emigrant, request, (files, ports)).await
+    }
+
+    async fn checked(site: &Site, inspected: Container, neighbours: &[Neighbour]) -> Result<Self> {
         let request = stored_request(site, &inspected).await;
         let emigrant = describe(site, inspected, request.as_ref());
-        let checked = check(site, &emigrant, &neighbours(services).await?).await;
-        let (mut files, ports) = checked.map_err(Error::conflict)?;
+        let checked = check(site, &emigrant, neighbours).await;
+        Self::new(site, emigrant, request, checked.map_err(Error::conflict)?).await
+    }
+
+    async fn new(
+        site: &Site,
+        emigrant: Emigrant,
+        request: Option<StoredRequest>,
+        (mut files, ports): (FileBundle, Option<HomePorts>),
+    ) -> Result<Self> {
         files.read(site).await?;
         let (inspected, settings) = (emigrant.inspected, emigrant.settings);
         let mut images = vec![(settings.image().to_owned(), inspected.image_id().to_owned())];
@@ -113,26 +198,32 @@ impl Package {
             image: String::new(),
             mounted_images: BTreeMap::new(),
             volumes: inspected.data_volumes(),
+            sidecars: Vec::new(),
         };
         let from = site.local.name.to_string();
         Ok(Self {
             arrival: Arrival { recipe, from },
-            images,
+            images: vec![images],
         })
     }
 
-    /// Copies its images to another node, and gives the recipe their ids there.
+    /// Copies its images to another node, and gives the recipes their ids there.
     pub(super) async fn send_images(
         &mut self,
         catalog: &ImageCatalog,
         target: &Engine,
     ) -> Result<()> {
-        let recipe = &mut self.arrival.recipe;
-        for (index, (name, id)) in self.images.iter().enumerate() {
-            let id = catalog.replicate(name, id, target).await?;
-            match index {
-                0 => recipe.image = id,
-                _ => drop(recipe.mounted_images.insert(name.clone(), id)),
+        for (number, images) in self.images.iter().enumerate() {
+            let recipe = match number.checked_sub(1) {
+                Some(sidecar) => &mut self.arrival.recipe.sidecars[sidecar],
+                None => &mut self.arrival.recipe,
+            };
+            for (index, (name, id)) in images.iter().enumerate() {
+                let id = catalog.replicate(name, id, target).await?;
+                match index {
+                    0 => recipe.image = id,
+                    _ => drop(recipe.mounted_images.insert(name.clone(), id)),
+                }
             }
         }
         Ok(())
@@ -159,6 +250,7 @@ fn describe(site: &Site, inspected: Container, request: Option<&StoredRequest>) 
         node: site.local.node,
         dependencies: Dependencies::of(&current),
         cluster_networks: site.cluster_networks(inspected.networks()),
+        takes_sidecars: site.nodes().all_have(Capability::KEEPERS),
         inspected,
         settings,
         refusal,
@@ -181,7 +273,7 @@ pub(super) async fn neighbours(services: &Services) -> Result<Vec<Neighbour>> {
     let mut known = services.dependencies.lock().clone();
     let (mut started, mut all) = (BTreeMap::new(), Vec::new());
     for listed in engine.containers(Selection::All).await? {
-        if listed.is_keeper() || removals.covers(&listed) {
+        if listed.is_unlisted() || removals.covers(&listed) {
             continue;
         }
         let dependencies = match known.remove(listed.id()) {
@@ -201,6 +293,13 @@ pub(super) async fn neighbours(services: &Services) -> Result<Vec<Neighbour>> {
         });
     }
     *services.dependencies.lock() = started;
+    let with_owner = |own: &Neighbour| {
+        let owner = all
+            .iter()
+            .find(|other| own.dependencies.is_sidecar_of(&other.listed))?;
+        Some((own.listed.id().to_owned(), owner.listed.id().to_owned()))
+    };
+    *services.owners.lock() = all.iter().filter_map(with_owner).collect();
     Ok(all)
 }
 
@@ -212,7 +311,8 @@ pub(crate) async fn residents(services: &Services, with_volumes: bool) -> Result
     volumes.retain(|volume| !volume.is_shared());
     for Neighbour { listed, .. } in &neighbours {
         let has_volume = listed.mounts().iter().any(|mount| !mount.is_bind());
-        if (listed.is_running() || listed.is_placed() || (with_volumes && has_volume))
+        let is_sidecar = services.owners.lock().contains_key(listed.id());
+        if (listed.is_running() || listed.is_placed() || is_sidecar || (with_volumes && has_volume))
             && let Some(inspected) = engine.inspect(listed.id()).await.unless(Fault::NotFound)?
         {
             let data = data_obstacle(&inspected).filter(|_| !with_volumes);
@@ -264,6 +364,10 @@ async fn describe_resident(
         needs_volumes: false,
         is_single,
         can_be_job: emigrant.can_be_job(),
+        owner: emigrant
+            .owner(neighbours)
+            .map(|owner| owner.id().to_owned()),
+        is_global: labels.is_global(),
         has_hook: store::contains(site, Stored::Hook, container.id()).await == Ok(true),
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::Services;
+use super::global::spread::Originals;
 use super::image_copies::ImageCopies;
 use super::relocation::deputies::Deputies;
 use super::relocation::failover::Failover;
@@ -51,6 +52,7 @@ pub(super) fn start(services: &Arc<Services>) {
     run::<Standby>(services);
     run::<Failover>(services);
     run::<Arrivals>(services);
+    run::<Originals>(services);
     run::<Restarts>(services);
     run::<ImageCopies>(services);
     run::<Sweep>(services);
@@ -65,7 +67,7 @@ fn run<D: Duty>(services: &Arc<Services>) {
         loop {
             let inventory = site.inventory();
             let wake = duty.pass(&shared).await;
-match wake {
+            match wake {
                 Wake::After(time) => sleep(time).await,
                 Wake::AtChange(limit) => tokio::select! {
                     _ = changes.changed() => {}

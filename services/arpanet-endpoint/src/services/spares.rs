@@ -171,11 +171,11 @@ async fn restore(inventories: &Inventories, spare: &Container) -> Result<Option<
     if engine.inspect(&name).await.is_ok() {
         return Ok(None);
     }
-    let id = match successor::recreate(site, spare, &name).await {
+    let id = match successor::recreate(site, spare, &name, None).await {
         // If a prune overtakes a rename, Docker keeps the new name reserved until its restart.
         Err(error) if error.fault == Fault::NameInUse && engine.lacks(&name).await => {
             let (replica, _) = Place::of(&name, spare.labels(), false);
-            successor::recreate(site, spare, &temporary_name(spare.id(), replica)).await?
+            successor::recreate(site, spare, &temporary_name(spare.id(), replica), None).await?
         }
         created => created?,
     };

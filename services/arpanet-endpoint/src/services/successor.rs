@@ -39,13 +39,45 @@ impl Successor<'_> {
         }
     }
 
-    /// Returns the id of the successor. It has a temporary name, and is removed after a minute unless it gets another one.
+    /// Returns the id of the successor. It and its sidecars have temporary names, and are removed after a minute unless they get others.
     pub(crate) async fn create(self, services: &Services, arrival: Arrival) -> Result<String> {
         let Arrival { mut recipe, from } = arrival;
+        let (nodes, recipes) = (services.site.nodes(), std::mem::take(&mut recipe.sidecars));
+        let sidecars = Vec::from_iter(recipes.into_iter().map(|sidecar| {
+            let service = nodes.container(&sidecar.id).map(|(_, known)| known.unit());
+            let members = nodes
+                .containers()
+                .filter(|known| Some(known.unit()) == service);
+            let earlier = members.filter_map(AnyContainer::generation);
+            (
+                Self::new(Generation::after(earlier, self.generation.order)),
+                sidecar,
+            )
+        }));
+        let keys = Vec::from_iter(sidecars.iter().map(|(sidecar, _)| sidecar.key.clone()));
+        let id = self.create_one(services, recipe, &from, keys).await?;
+        for (sidecar, mut recipe) in sidecars {
+            recipe.settings.set_owner(&id);
+            sidecar
+                .create_one(services, recipe, &from, Vec::new())
+                .await?;
+        }
+        Ok(id)
+    }
+
+    async fn create_one(
+        self,
+        services: &Services,
+        mut recipe: Recipe,
+        from: &str,
+        sidecars: Vec<String>,
+    ) -> Result<String> {
         let (site, engine) = (&*services.site, &services.site.local);
         let files = recipe.files.install(&services.copies, &self.key).await?;
         let mut settings = recipe.settings.clone();
-        let mut stamp = self.stamp(site, &recipe, &from);
+        let mut stamp = self.stamp(site, &recipe, from);
+        let is_global = !stamp.global.is_empty();
+        stamp.sidecars = sidecars;
         stamp.files = files.iter().map(CopiedFiles::to_label).collect();
         settings.set_endpoints(recipe.networks.clone());
         let original = &mut stamp.original;
@@ -62,14 +94,20 @@ impl Successor<'_> {
         }
         // Programs such as RabbitMQ name their data by the host name. Version 0.1.3 leaves the default one out of a recipe.
         let short_id = format!("{:.12}", recipe.id);
-        if settings.host_name().is_empty() {
+        if settings.host_name().is_empty() && !settings.shares_network() && !is_global {
             settings.set_host_name(&short_id);
         }
         let earlier_ids = recipe.settings.labels().get(labels::FORMER_IDS);
         let mut ids = earlier_ids.split(',').chain([&*short_id]);
         let former_id = ids.find(|id| settings.host_name() == *id);
         stamp.former_id = former_id.unwrap_or_default().to_owned();
-        if !settings.bindings().is_empty() {
+        if is_global {
+            stamp.reason = format!(
+                "{} has a copy of the global service's original on {from}",
+                engine.name
+            );
+            stamp.bound.extend(recipe.settings.labels().bound_ports());
+        } else if !settings.bindings().is_empty() {
             let bindings = settings.replace_bindings(&[]);
             if stamp.original.ports.is_null() {
                 stamp.original.ports = bindings;
@@ -109,6 +147,7 @@ impl Successor<'_> {
             node: node.to_string(),
             reason: format!("{node} has taken it over from {from}"),
             group: labels.get(labels::GROUP).to_owned(),
+            global: labels.get(labels::ORIGINAL).to_owned(),
             project_home: labels.parse(labels::HOME).map(current),
             generation: Some(self.generation),
             former_addresses: recipe.addresses.clone(),
@@ -120,8 +159,18 @@ impl Successor<'_> {
 }
 
 /// Creates an inspected container of this node again, with its volumes, and returns its new id. Clients can still use the earlier one.
-pub(super) async fn recreate(site: &Site, spare: &Container, name: &str) -> Result<String> {
+///
+/// A sidecar gets the `owner` with this id, or else keeps its own.
+pub(super) async fn recreate(
+    site: &Site,
+    spare: &Container,
+    name: &str,
+    owner: Option<&str>,
+) -> Result<String> {
     let (mut settings, mut original) = (spare.settings(), OriginalRequest::of(spare.labels()));
+    if let Some(owner) = owner.or(settings.owner()).map(str::to_owned) {
+        settings.set_owner(&owner);
+    }
     for mount in spare.data_volumes() {
         settings.pin_volume(&mount, true);
     }

@@ -11,7 +11,7 @@ use crate::decisions::occupants::Occupant;
 use crate::decisions::placement::Tie;
 use crate::decisions::request::ContainerRequest;
 use crate::decisions::survey::{ResolvedTie, Survey};
-use crate::docker::Status;
+use crate::docker::{Container, Status};
 use crate::error::{Fault, Optional, Result};
 use crate::files::ProjectFiles;
 use crate::files::paths::PathLocation;
@@ -101,7 +101,8 @@ async fn find_occupants(
     for (engine, list) in lists {
         let known =
             BTreeMap::from_iter(all.extract_if(.., |_, occupant| occupant.node == engine.node));
-        for listed in list.iter().filter(|listed| !removals.covers(*listed)) {
+        let exists = |listed: &&Container| !listed.is_unlisted() && !removals.covers(*listed);
+        for listed in list.iter().filter(exists) {
             let mut occupant =
                 Occupant::new(engine.node, listed.key(), listed.name(), listed.labels());
             occupant.is_replaced = request.replaces(listed.id());

@@ -1,4 +1,4 @@
-//! Removes the [stored](Stored) files of containers that no longer need them.
+//! Removes the [stored](Stored) files of containers that no longer need them, and the containers that were set [aside] in vain.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::Services;
 use super::reconciler::{Duty, Wake};
+use super::{Services, aside};
 use crate::model::AnyContainer;
 use crate::transport::store::{self, Stored};
 
@@ -18,7 +18,10 @@ pub(super) struct Sweep;
 
 impl Duty for Sweep {
     /// The inventory must be current, which it is not right after the start.
-    async fn prepare(&mut self, _: &Services) {
+    async fn prepare(&mut self, services: &Services) {
+        while aside::resume(services).await.is_err() {
+            sleep(INTERVAL).await;
+        }
         sleep(INTERVAL).await;
     }
 
@@ -31,10 +34,17 @@ impl Duty for Sweep {
         };
         store::sweep(site, Stored::Recipe, is_deputy).await;
         if inventory.info.is_some() {
+            aside::remove_obsolete(services).await;
             let keys = BTreeSet::from_iter(inventory.containers.values().map(AnyContainer::key));
-            store::sweep(site, Stored::Request, |key| keys.contains(key)).await;
+            store::sweep(site, Stored::Request, |key| {
+                keys.contains(key) || services.aside.has(key)
+            })
+            .await;
             for kind in [Stored::Uploads, Stored::Hook] {
-                store::sweep(site, kind, |id| inventory.containers.contains_key(id)).await;
+                store::sweep(site, kind, |id| {
+                    inventory.containers.contains_key(id) || services.aside.has(id)
+                })
+                .await;
             }
         }
         Wake::After(INTERVAL)

@@ -22,6 +22,7 @@ mod shared;
 mod site;
 pub(crate) mod state_file;
 pub(crate) mod store;
+pub(crate) mod traffic;
 
 pub(crate) use self::engine::{Engine, PEER_PREFIX};
 pub use self::host::EngineHost;

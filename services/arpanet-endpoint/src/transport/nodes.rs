@@ -175,6 +175,13 @@ impl Nodes {
         nodes.map(|node| node.address).collect()
     }
 
+    /// Whether no node has published a lower capability.
+    pub(crate) fn all_have(&self, capability: Capability) -> bool {
+        self.iter()
+            .filter_map(Node::info)
+            .all(|info| info.capability() >= capability)
+    }
+
     pub(crate) fn inventories(&self) -> Vec<&Inventory> {
         Vec::from_iter(self.iter().filter_map(|node| node.inventory.as_deref()))
     }

@@ -1,6 +1,6 @@
 //! Sends the request sequences of Docker's client and of Compose 2.40, for the project `shop`.
 
-use arpanet_testkit::engine::{IMAGE, IMAGE_WITH_VOLUME, call, call_with_bytes, filters};
+use arpanet_testkit::engine::{IMAGE, IMAGE_WITH_VOLUME, call, call_as, call_with_bytes, filters};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt;
@@ -102,7 +102,7 @@ impl Service {
         self.set("RestartPolicy", json!({"Name": "unless-stopped"}))
     }
 
-    fn hash(&self) -> String {
+    pub(crate) fn hash(&self) -> String {
         let bytes = self.body.to_string().into_bytes().into_iter();
         bytes
             .fold(0_u64, |hash, byte| {
@@ -127,7 +127,7 @@ impl Service {
     }
 }
 
-fn label<'a>(container: &'a Value, name: &str) -> &'a str {
+pub(crate) fn label<'a>(container: &'a Value, name: &str) -> &'a str {
     container["Labels"][format!("{PREFIX}{name}")]
         .as_str()
         .unwrap()
@@ -164,6 +164,7 @@ const REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600)
 
 pub(crate) struct Docker {
     connect: Box<dyn Fn() -> DuplexStream>,
+    pub(crate) agent: &'static str,
     /// The responses to creations.
     pub(crate) created: Mutex<Vec<Value>>,
     /// The ids in the removals that were accepted.
@@ -174,6 +175,7 @@ impl Docker {
     pub(crate) fn new(connect: impl Fn() -> DuplexStream + 'static) -> Self {
         Self {
             connect: Box::new(connect),
+            agent: "Docker-Client",
             created: Mutex::default(),
             removed: Mutex::default(),
         }
@@ -191,7 +193,12 @@ impl Docker {
     }
 
     pub(crate) async fn send_exactly(&self, line: &str, body: &Value) -> Outcome<Value> {
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, call((self.connect)(), line, body));
+        let body = Some(body)
+            .filter(|it| !it.is_null())
+            .map(Value::to_string)
+            .unwrap_or_default();
+        let response = call_as(self.agent, (self.connect)(), line, body.into());
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, response);
         match response.await.unwrap_or_else(|_| panic!("{line} hangs")) {
             (..400, body) => Ok(body),
             (status, body) => Err(format!(
@@ -277,7 +284,7 @@ impl Docker {
             .collect()
     }
 
-    async fn project(&self) -> Vec<Value> {
+    pub(crate) async fn project(&self) -> Vec<Value> {
         self.list(json!({"label": [format!("{PREFIX}project=shop")]}))
             .await
     }
@@ -369,7 +376,7 @@ impl Docker {
         Ok(())
     }
 
-    async fn recreate(&self, service: &Service, old: &str, number: usize) -> Outcome {
+    pub(crate) async fn recreate(&self, service: &Service, old: &str, number: usize) -> Outcome {
         let (name, mut body) = (
             format!("shop-{}-{number}", service.name),
             service.container(number),

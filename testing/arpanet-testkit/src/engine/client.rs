@@ -36,10 +36,21 @@ pub async fn call_with_bytes(
     line: &str,
     body: Vec<u8>,
 ) -> Reply {
+    call_as("Docker-Client", stream, line, body).await
+}
+
+/// Same as [`call_with_bytes`], with this `User-Agent`.
+pub async fn call_as(
+    agent: &str,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    line: &str,
+    body: Vec<u8>,
+) -> Reply {
     let (method, target) = line.split_once(' ').unwrap();
     let request = hyper::Request::builder().method(method).uri(target);
     let request = request
         .header("host", "docker")
+        .header("user-agent", agent)
         .header("content-type", "application/json");
     let request = request.body(Full::new(Bytes::from(body))).unwrap();
     let exchange = async {

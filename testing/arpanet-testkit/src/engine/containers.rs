@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::programs::LogLine;
 use super::routes::{Request, text, texts};
 use super::volumes::is_anonymous;
-use super::{Ailment, EngineState, File, Outcome};
+use super::{Ailment, EngineState, File, MISSING_PROGRAM, Outcome};
 use crate::simulation::TestImage;
 
 /// A container of a [`FakeEngine`](super::FakeEngine).
@@ -82,12 +82,25 @@ impl Container {
         let requested = &self.body["NetworkingConfig"]["EndpointsConfig"];
         let names = texts(requested)
             .into_iter()
-            .chain([mode.unwrap_or("bridge").to_owned()]);
+            .chain([mode.unwrap_or("bridge").to_owned()])
+            .filter(|_| self.network_owner().is_none());
         let describe = |name: String| {
             let endpoint = json!({"NetworkID": "", "Aliases": requested[&name]["Aliases"]});
             (name, endpoint)
         };
         names.map(describe).collect()
+    }
+
+    /// Returns the name or the id of the container whose network it has.
+    #[must_use]
+    pub fn network_owner(&self) -> Option<&str> {
+        text(&self.body["HostConfig"]["NetworkMode"]).strip_prefix("container:")
+    }
+
+    /// Returns the time of its last start.
+    #[must_use]
+    pub const fn started(&self) -> SystemTime {
+        self.started
     }
 
     fn networks(&self) -> Value {
@@ -113,7 +126,13 @@ impl Container {
     fn inspected(&self) -> Value {
         let [created, started, finished] = [self.created, self.started, self.finished]
             .map(|it| humantime::format_rfc3339_nanos(it).to_string());
-        json!({
+        let health = match self.state {
+            "running" if self.is_starting => "starting",
+            "running" if !self.is_unhealthy => "healthy",
+            _ => "unhealthy",
+        };
+        let has_health = self.body.get("Healthcheck").is_some() && self.state != "created";
+        let mut inspected = json!({
             "Id": self.id, "Name": format!("/{}", self.name), "Created": created,
             "Image": self.image, "RestartCount": self.restart_count,
             "Config": self.body, "HostConfig": self.body["HostConfig"],
@@ -122,7 +141,11 @@ impl Container {
                 "StartedAt": started, "FinishedAt": finished,
             },
             "Mounts": self.mounts, "NetworkSettings": self.networks(),
-        })
+        });
+        if has_health {
+            inspected["State"]["Health"] = json!({"Status": health});
+        }
+        inspected
     }
 }
 
@@ -157,6 +180,18 @@ impl EngineState {
             "stop" if !is_running => {
                 self.containers.get_mut(id).unwrap().is_expected = false;
                 return Ok((304, Value::Null));
+            }
+            "start" if container.body["Entrypoint"][0] == MISSING_PROGRAM => {
+                return Err((400, "executable file not found in $PATH".to_owned()));
+            }
+            "start"
+                if let Some(owner) = container.network_owner()
+                    && self.find(owner).is_none_or(|it| it.state != "running") =>
+            {
+                return Err((
+                    409,
+                    format!("cannot join network of a non running container: {owner}"),
+                ));
             }
             "start" => self.start(id),
             "restart" => {
@@ -255,6 +290,11 @@ impl EngineState {
             .ok_or((404, "No such image".to_owned()))?;
         if text(&body["Hostname"]).is_empty() {
             body["Hostname"] = id[..12].into();
+        } else if text(&body["HostConfig"]["NetworkMode"]).starts_with("container:") {
+            return Err((
+                400,
+                "conflicting options: hostname and the network mode".to_owned(),
+            ));
         }
         if let Some(check) = image["Config"].get("Healthcheck") {
             body["Healthcheck"] = check.clone();

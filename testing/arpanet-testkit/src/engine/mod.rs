@@ -35,7 +35,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 pub use self::ailments::Ailment;
-pub use self::client::{Reply, call, call_with_bytes, filters};
+pub use self::client::{Reply, call, call_as, call_with_bytes, filters};
 pub use self::cluster::EngineCluster;
 pub use self::containers::Container;
 pub use self::files::File;
@@ -47,6 +47,8 @@ use crate::simulation::TestImage;
 pub const IMAGE: &str = "arpanet2-lab";
 /// The same with `VOLUME /data`.
 pub const IMAGE_WITH_VOLUME: &str = "database";
+/// A container with this entrypoint cannot start.
+pub const MISSING_PROGRAM: &str = "missing";
 /// A symbolic link to `/data` that all images have.
 pub const DATA_LINK: &str = "/link";
 

@@ -3,8 +3,9 @@
 //! To replace a container, Compose creates a successor under a temporary name, stops and removes the predecessor, renames the successor,
 //! and starts it later. For a successor that starts first, the endpoint skips the stop and the removal ([`recreations`]), and gives it the
 //! suffix `next` in place of the name. Its start then begins the [deploy](crate::services::replacement::groups::deploy). The [`view`]
-//! decides which of the containers a client sees meanwhile.
+//! decides which of the containers a client sees meanwhile. [`command`] follows an `up` as a whole, across its services.
 
+pub(super) mod command;
 pub(super) mod recreations;
 pub(super) mod view;
 
@@ -137,10 +138,14 @@ pub(super) async fn is_missing_predecessor(nodes: &Nodes, id: &str) -> bool {
     !join_all(checks).await.contains(&false)
 }
 
-/// Notes it if the request for an exec runs a `post_start` hook, so that the plan of a move can warn of its loss.
+/// Notes it if the request for an exec runs a `post_start` hook, so that the plan of a move can warn of its loss. Returns whether it does.
 ///
 /// Compose does not mark such a request. Unlike a person's command, it has the whole id and no input.
-pub(super) async fn note_hook(engine: &Engine, container: &Container, request: &mut Request) {
+pub(super) async fn note_hook(
+    engine: &Engine,
+    container: &Container,
+    request: &mut Request,
+) -> bool {
     let has_whole_id = request.path == format!("/containers/{}/exec", container.id());
     if has_whole_id
         && container.unit().project().is_some()
@@ -149,5 +154,7 @@ pub(super) async fn note_hook(engine: &Engine, container: &Container, request: &
         && body.field("AttachStdin") != true
     {
         let _ = engine.ask(NoteHook::with(container.id())).await;
+        return true;
     }
+    false
 }

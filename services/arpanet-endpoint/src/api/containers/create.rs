@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::api::networks::ids;
 use crate::api::{DockerApi, compose};
 use crate::decisions::request::ContainerRequest;
-use crate::docker::{Json, Settings, add_report};
+use crate::docker::{Json, Labels, Settings, add_report};
 use crate::error::Result;
 use crate::services::creation;
 use crate::transport::Parameters;
@@ -17,10 +17,29 @@ pub(crate) async fn create(
     api: Arc<DockerApi>,
     parameters: Parameters,
     mut json: Value,
+    is_compose: bool,
+) -> Result<Value> {
+    ids::translate_creation(&api.services.site, &mut json);
+    let settings = Settings { json };
+    let all_labels = settings.labels().0.clone();
+    match create_in_turn(&api, parameters, settings, is_compose).await {
+        Err(error) => Err(api.commands.fail_creation(Labels(&all_labels), error).await),
+        created => created,
+    }
+}
+
+async fn create_in_turn(
+    api: &DockerApi,
+    parameters: Parameters,
+    settings: Settings,
+    is_compose: bool,
 ) -> Result<Value> {
     let (site, name) = (&api.services.site, parameters.query.get("name").to_owned());
-    ids::translate_creation(site, &mut json);
-    let mut request = ContainerRequest::new(&name, Settings { json }, parameters)?;
+    let step = api
+        .commands
+        .begin_or_continue(settings.labels(), is_compose)
+        .await?;
+    let mut request = ContainerRequest::new(&name, settings, parameters)?;
     if request.settings.image().is_empty() {
         // The engine has the usual error.
         let settings = &request.settings;
@@ -28,8 +47,12 @@ pub(crate) async fn create(
         return Ok(creation.await?.json);
     }
     request.predecessor = compose::predecessor_of(&request);
+    let predecessor = request.predecessor.clone();
     let created = creation::create(&api.services, request).await?;
-    compose::expect_end(&api, &created.plan.predecessor).await?;
+    compose::expect_end(api, &created.plan.predecessor).await?;
+    if let Some(step) = step {
+        step.note_creation(&created, predecessor).await;
+    }
     let mut response = created.container.json;
     if !created.plan.warnings.is_empty() {
         add_report(response.field_mut("Warnings"), created.plan.warnings.into());

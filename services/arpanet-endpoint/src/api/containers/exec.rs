@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use parking_lot::Mutex;
 
 use crate::api::DockerApi;
-use crate::docker::Json;
+use crate::docker::{Container, Json};
 use crate::error::{Error, Result};
 use crate::transport::{Engine, Request, Response, proxy, response};
 
@@ -18,8 +18,15 @@ const MAX_REMEMBERED: usize = 256;
 #[derive(Debug, Default)]
 pub(crate) struct Execs(Mutex<VecDeque<(String, NodeAddr)>>);
 
-pub(super) async fn create(api: &DockerApi, engine: &Engine, request: Request) -> Result<Response> {
+/// `hooked` is the container if the request can be its `post_start` hook.
+pub(super) async fn create(
+    api: &DockerApi,
+    engine: &Engine,
+    request: Request,
+    hooked: Option<&Container>,
+) -> Result<Response> {
     let created = engine.json(request).await?;
+    hooked.inspect(|container| api.commands.note_exec(container, created["Id"].text()));
     let mut execs = api.execs.0.lock();
     execs.push_front((created["Id"].text().to_owned(), engine.node));
     execs.truncate(MAX_REMEMBERED);
@@ -32,6 +39,13 @@ pub(crate) async fn route(api: &DockerApi, request: Request) -> Result<Response>
     let (id, nodes) = (path.split('/').next().unwrap_or_default(), site.nodes());
     let node = (api.execs.0.lock().iter()).find_map(|(own, node)| (own == id).then_some(*node));
     if let Some(engine) = node.and_then(|node| nodes.engine(node)) {
+        if path.ends_with("/json") && api.commands.is_hook(id) {
+            let inspected = engine.json(request).await?;
+            if inspected["ExitCode"].as_i64().is_some_and(|code| code != 0) {
+                api.commands.fail_hook(id).await;
+            }
+            return Ok(response::ok(&inspected));
+        }
         return proxy::forward(site, engine, request).await;
     }
     let inspection = Request::get(format!("/exec/{id}/json"));

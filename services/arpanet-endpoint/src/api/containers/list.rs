@@ -11,6 +11,7 @@ use super::lost::LostView;
 use super::ports::{PortDisplay, PortFilter};
 use super::{original, vanished};
 use crate::api::DockerApi;
+use crate::api::compose::command;
 use crate::api::compose::view::Viewer;
 use crate::api::images::containers::{translate_ancestors, translate_lists};
 use crate::api::networks::ids;
@@ -160,6 +161,11 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     let limit = limit.filter(|limit| *limit > 0);
     let (mut filters, has_all) = (request.query.filters(), request.query.is_true("all"));
     let (count, viewer) = (filters.0.len(), Viewer::of(&filters, has_all));
+    if let Some(project) = command::project_of(&filters)
+        .filter(|_| viewer == Viewer::Compose || command::is_from_compose(&request))
+    {
+        api.commands.settle(Some(project)).await;
+    }
     let cluster_filters = ClusterFilters::take(inventories, &mut filters).await?;
     // An engine would count hidden keepers towards the limit, so the endpoint applies the limit itself.
     if filters.0.len() < count || limit.is_some() {
@@ -221,7 +227,7 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
         // The sort below must keep each engine's own order, so no container gets a lower rank than an older container of its engine.
         for mut container in list.into_iter().rev() {
             latest = rank(&container).max(latest);
-            if removals.covers(&container) || container.is_keeper() {
+            if removals.covers(&container) || container.is_unlisted() {
                 continue;
             }
             ids::translate_container(site, &mut container.json);
@@ -232,6 +238,12 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
                 true => format!("Last seen {}", container.json["State"].text()),
                 false => status_of(&nodes, &container),
             };
+            // Compose then requests the start of the original, which repeats what has failed for its copies.
+            let has_gaps =
+                |(_, known): (_, &ContainerSummary)| known.is_running && !known.gaps().is_empty();
+            if viewer == Viewer::Compose && nodes.container(container.id()).is_some_and(has_gaps) {
+                container.json["State"] = "created".into();
+            }
             container.json["Status"] = format!("{status} on {}", engine.name).into();
             if cluster_filters.allow(Some(&engine), &container).await {
                 containers.push((latest, container));

@@ -16,15 +16,16 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use self::ports::PortDisplay;
+use super::compose::command::{is_from_compose, starts};
 use super::images::containers::translate_inspected;
 use super::networks::ids;
 use super::{DockerApi, compose};
 use crate::docker::{Container, Json};
 use crate::error::Result;
 use crate::files::{copies, uploads};
-use crate::inventory::Found;
+use crate::inventory::{Found, Inventories};
 use crate::model::{AnyContainer, Place};
-use crate::services::addresses;
+use crate::services::global;
 use crate::services::replacement::ending::End;
 use crate::services::replacement::groups;
 use crate::services::replacement::readiness::IsMarkedReady;
@@ -47,21 +48,49 @@ pub(super) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
         ("POST", "prune", _) => prune::prune(&site.nodes(), &request).await,
         ("POST", "create", _) => {
             let body = request.take_json().await?;
-            let creation = create::create(Arc::clone(api), Parameters::of(&request), body);
+            let creation = create::create(
+                Arc::clone(api),
+                Parameters::of(&request),
+                body,
+                is_from_compose(&request),
+            );
             let created = site.complete(creation).await?;
             Ok(response::json(StatusCode::CREATED, &created))
         }
         ("DELETE", ..) if !path.contains("/checkpoints/") => {
-            let result = call(api, path, "", request).await;
-            if result.as_ref().is_err_and(can_be_race)
-                && compose::is_missing_predecessor(&site.nodes(), path).await
-            {
-                return Ok(response::done());
-            }
-            result
+            call_in_command(api, path, "", request).await
         }
-        (_, _, Some((reference, action))) => call(api, reference, action, request).await,
+        (_, _, Some((reference, action))) => call_in_command(api, reference, action, request).await,
         _ => proxy::forward(site, &site.local, request).await,
+    }
+}
+
+/// Same as [`call`]. If the request is a step of Compose, its failure undoes the [command](compose::command), and ends the further steps.
+async fn call_in_command(
+    api: &DockerApi,
+    reference: &str,
+    action: &str,
+    request: Request,
+) -> Result<Response> {
+    let is_compose = is_from_compose(&request);
+    let is_step = ["", "stop", "rename", "start"].contains(&action)
+        || (is_compose && ["json", "archive", "exec"].contains(&action));
+    if is_compose && is_step {
+        api.commands.check(reference).await?;
+    }
+    let nodes = || api.services.site.nodes();
+    match Box::pin(call(api, reference, action, request)).await {
+        Err(error)
+            if action.is_empty()
+                && can_be_race(&error)
+                && compose::is_missing_predecessor(&nodes(), reference).await =>
+        {
+            Ok(response::done())
+        }
+        Err(error) if is_step && (is_compose || action == "start") => {
+            Err(api.commands.fail(reference, error, is_compose).await)
+        }
+        result => result,
     }
 }
 
@@ -109,6 +138,12 @@ async fn call(
             let key = container.key();
             inventories.check_not_moving(container.name(), |moving| moving.has_container(key))?;
         }
+        let _copies_lease = match end_of(action, &request) {
+            Some(end) => {
+                global::end_copies(inventories, container, &end, request.query.is_true("v")).await?
+            }
+            None => None,
+        };
         let may_wait = compose::is_part_of_deploy(api, container, &request, action)
             && site.can_return(node, since);
         match found {
@@ -142,6 +177,32 @@ async fn call(
     }
 }
 
+fn end_of(action: &str, request: &Request) -> Option<End> {
+    match action {
+        "stop" => Some(End::Stop(Parameters::of(request))),
+        "" if !request.query.is_true("link") => Some(End::Removal {
+            is_forced: request.query.is_true("force"),
+        }),
+        _ => None,
+    }
+}
+
+/// Repeats a request for the original of a global service with each of its copies, one after another.
+async fn repeat_for_copies(
+    inventories: &Inventories,
+    original: &Container,
+    action: &str,
+    request: &Request,
+) {
+    for (node, copy) in global::copies(inventories, &original.family()) {
+        let mut request = request.head();
+        request.path = format!("/containers/{}/{action}", copy.id);
+        if let Some(engine) = &node.engine {
+            let _ = engine.json(request).await;
+        }
+    }
+}
+
 async fn call_live(
     api: &DockerApi,
     engine: &Engine,
@@ -151,39 +212,65 @@ async fn call_live(
 ) -> Result<Response> {
     let (site, inventories) = (&api.services.site, &api.services.inventories);
     let (parameters, is_forced) = (Parameters::of(&request), request.query.is_true("force"));
-    let live = Inspected::new(inventories, engine, &container);
+    let (live, is_compose) = (
+        Inspected::new(inventories, engine, &container),
+        is_from_compose(&request),
+    );
+    if ["restart", "kill", "pause", "unpause"].contains(&action) && global::is_original(&container)
+    {
+        repeat_for_copies(inventories, &container, action, &request).await;
+    }
     match action {
         "json" => {
-            let inspection = present(site, engine, container, &request).await;
-            Ok(response::ok(&inspection))
+            let shown = Container::new(present(site, engine, container, &request).await);
+            if is_compose {
+                api.commands.note_inspection(&shown);
+            }
+            Ok(response::ok(&shown.json))
         }
-        "start" | "restart" if container.place() == Place::Next => {
-            let deploy = groups::deploy(Arc::clone(inventories), engine.node, container);
+        "start" => Ok(Box::pin(starts::start(
+            &api.commands,
+            engine,
+            &container,
+            &parameters,
+            is_compose,
+        ))
+        .await?
+        .into_response()),
+        "restart" if container.place() == Place::Next => {
+            let deploy = groups::deploy(Arc::clone(inventories), engine.node, container, async {
+                Ok(())
+            });
             site.complete(deploy).await.map(|()| response::done())
-        }
-        "start" => {
-            let former = addresses::for_first_start(&container);
-            Ok(live.start(&former, &parameters).await?.into_response())
         }
         "restart" => Ok(live.restart(&parameters).await?.into_response()),
         "exec" | "kill" => {
             // Such a command often makes the program read its files again.
             let _ = copies::refresh_on(site, engine, &container, false).await;
-            compose::note_hook(engine, &container, &mut request).await;
+            let is_hook = compose::note_hook(engine, &container, &mut request).await && is_compose;
             match action {
-                "exec" => exec::create(api, engine, request).await,
+                "exec" => exec::create(api, engine, request, is_hook.then_some(&container)).await,
                 _ => proxy::forward(site, engine, request).await,
             }
         }
         "stop" => {
             let end = End::Stop(parameters.clone());
-            if !compose::prepare_end(api, live, &end).await? {
+            let step = api
+                .commands
+                .begin_or_continue(container.labels(), is_compose)
+                .await?;
+            if !compose::prepare_end(api, live, &end).await?
+                || step
+                    .as_ref()
+                    .is_some_and(|step| !step.note_stop(engine, &container))
+            {
                 return Ok(response::done());
             }
             Ok(live.stop(&parameters).await?.into_response())
         }
         "rename" => {
             let name = request.query.get("name").trim_start_matches('/');
+            let _step = api.commands.step(container.labels(), is_compose).await?;
             if compose::enlist(engine, &container, name).await? {
                 return Ok(response::done());
             }
@@ -201,7 +288,14 @@ async fn call_live(
             uploads::forward(site, engine, container.id(), request).await
         }
         "" if !request.query.is_true("link") => {
-            if compose::prepare_end(api, live, &End::Removal { is_forced }).await? {
+            let step = api.commands.step(container.labels(), is_compose).await?;
+            let is_aside = async || match &step {
+                Some(step) => step.set_aside(engine, &container).await,
+                None => false,
+            };
+            if compose::prepare_end(api, live, &End::Removal { is_forced }).await?
+                && !is_aside().await
+            {
                 let options = RemovalOptions {
                     force: is_forced,
                     with_volumes: request.query.is_true("v"),

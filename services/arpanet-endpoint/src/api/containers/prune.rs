@@ -25,7 +25,7 @@ pub(super) async fn prune(nodes: &Nodes, request: &Request) -> Result<Response> 
 /// Returns a report for each removed container. As in Docker, a container that cannot be removed is skipped.
 async fn prune_on(engine: &Engine, list: &[Container], filters: &PruneFilters) -> Vec<Value> {
     let mut reports = Vec::new();
-    let is_unused = |listed: &&Container| !listed.is_running() && !listed.is_keeper();
+    let is_unused = |listed: &&Container| !listed.is_running() && !listed.is_unlisted();
     for listed in Vec::from_iter(list.iter().filter(is_unused)) {
         match prune_container(engine, listed.id(), filters).await {
             Ok(report) => reports.extend(report),

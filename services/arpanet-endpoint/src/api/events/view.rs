@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use crate::api::compose::view::{HEALTHY, Viewer, replaced_containers};
 use crate::api::containers::original;
 use crate::api::networks::{drivers, ids};
-use crate::docker::{Json, Labels, NETWORK_DRIVER, PENDING_SUFFIX};
+use crate::docker::{Json, Labels, NETWORK_DRIVER, PENDING_SUFFIX, labels};
 use crate::transport::history::{now, time_of};
 use crate::transport::{Filters, Query, Site};
 
@@ -89,8 +89,13 @@ impl EventView {
         let (replica, suffix) = Suffix::split(&name);
         let is_replaced =
             suffix == Some(Suffix::Old) && self.replaced.contains(event["Actor"]["ID"].text());
-        if is_replaced || Labels(attributes).mark_keeper(&name) {
+        let is_aside = Labels(attributes).mark_aside(&name);
+        if is_replaced || Labels(attributes).mark_keeper(&name) || (is_aside && action != "destroy")
+        {
             return None;
+        } else if is_aside {
+            event["Actor"]["Attributes"]["name"] =
+                name.trim_end_matches(labels::ASIDE_SUFFIX).into();
         } else if suffix == Some(Suffix::Next) && event["Type"] == "container" && action != RENAME {
             event["Actor"]["Attributes"]["name"] = replica.into();
         } else if event["Type"] == "volume" && is_lifecycle {

@@ -68,6 +68,8 @@ struct Check {
     inputs: Option<Inputs>,
     /// Its inspection, if it mounts files.
     inspected: Option<Container>,
+    /// The inputs do not cover those of sidecars.
+    has_sidecars: bool,
 }
 
 /// Maintains the [`Protection`] of this node's containers. While nothing changes, it sends no request.
@@ -102,7 +104,9 @@ impl Duty for Deputies {
             check
                 .inputs
                 .take_if(|_| touched.contains(id) || check.at.elapsed() >= MAX_AGE);
+            let can_have_changed = check.has_sidecars && !touched.is_empty();
             !has_changed
+                && !can_have_changed
                 && inventory
                     .containers
                     .get(id)
@@ -111,7 +115,11 @@ impl Duty for Deputies {
         // While the engine is stopped, the host can be shutting down.
         let responds = inventory.info.as_ref().is_some_and(EngineInfo::responds);
         for known in inventory.containers.values().filter(|_| responds) {
+            let owner = services.owners.lock().get(&known.id).cloned();
+            let of_owner = owner.and_then(|id| inventory.containers.get(&id)?.protection());
             let protection = match known.is_serving() && failover::is_requested(site, known) {
+                // The recipe of its owner includes it.
+                true if of_owner.is_some() => Ok(of_owner.cloned()),
                 true if !self.is_due(services, known).await => continue,
                 true => self.check(services, known).await,
                 false => Ok(None),
@@ -119,7 +127,9 @@ impl Duty for Deputies {
             if let Ok(protection) = protection
                 && known.protection() != protection.as_ref()
             {
-                let _ = inventories.set_protection(&known.id, protection).await;
+                let _ = inventories
+                    .amend_details(&known.id, |own| own.protection = protection)
+                    .await;
             }
         }
         Wake::After(POLL_INTERVAL)
@@ -157,10 +167,16 @@ impl Deputies {
             .then(|| inspected.clone());
         let inputs = self.inputs(services, known, with_files.as_ref()).await?;
         let (protection, is_lasting) = protect(services, known, inspected).await?;
+        let has_sidecars = services
+            .owners
+            .lock()
+            .values()
+            .any(|owner| *owner == known.id);
         let check = Check {
             at: Instant::now(),
             compared_at: Instant::now(),
-            inputs: is_lasting.then_some(inputs),
+            inputs: (is_lasting && !has_sidecars).then_some(inputs),
+            has_sidecars,
             inspected: with_files,
         };
         self.checks.insert(known.id.clone(), check);
@@ -271,7 +287,7 @@ async fn find_deputies(
     let info = nodes.info(site.local.node);
     demands.architecture = info.iter().map(|info| &*info.architecture).collect();
     let has_image = site.local.image(inspected.image_id()).await.is_ok();
-    let mut package = Package::new(services, inspected, false).await?;
+    let mut package = Package::without_data(services, inspected).await?;
     let mut hosts = survey::hosts(&services.inventories).await?;
     fit::sort_as_deputies(&mut hosts, &nodes, known, &demands);
     let (mut deputies, mut causes) = (Vec::new(), Vec::new());

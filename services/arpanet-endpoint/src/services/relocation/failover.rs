@@ -17,6 +17,7 @@ use crate::services::Services;
 use crate::services::homes::Forwarding;
 use crate::services::reconciler::{Duty, Wake};
 use crate::services::replacement::driver::Driver;
+use crate::services::replacement::sidecars;
 use crate::services::successor::Successor;
 use crate::transport::store::{self, Stored};
 use crate::transport::{Node, Nodes, Site};
@@ -207,7 +208,7 @@ async fn take_over(services: &Services, lost: &ContainerSummary) -> Result<bool>
     let earlier = members.iter().map(|member| member.generation);
     let generation = Generation::after(earlier, Order::Failover);
     let successor = Successor::new(generation).create(services, arrival).await?;
-    driver.take_over(&site.local, &successor).await?;
+    sidecars::take_over(&services.inventories, driver, &site.local, &successor).await?;
     store::remove(site, Stored::Recipe, &lost.id).await?;
     Ok(true)
 }

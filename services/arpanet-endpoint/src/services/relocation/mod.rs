@@ -8,5 +8,5 @@ pub(super) mod deputies;
 pub(crate) mod failover;
 pub(crate) mod moves;
 pub(crate) mod standby;
-mod survey;
+pub(super) mod survey;
 pub(crate) mod transfer;

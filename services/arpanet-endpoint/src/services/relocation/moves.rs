@@ -19,7 +19,7 @@ use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Generation, Order, Place};
 use crate::services::recipe::{Arrival, Package};
 use crate::services::replacement::driver::Driver;
-use crate::services::replacement::readiness;
+use crate::services::replacement::{readiness, sidecars};
 use crate::services::successor::Receive;
 use crate::services::{Services, homes};
 use crate::transport::{ClusterLock, Engine, RETRY_INTERVAL, Site, peer_requests};
@@ -90,8 +90,9 @@ pub(crate) async fn move_containers(
         }
         _ => return Err(Error::invalid("this version does not know that goal")),
     }
-    let is_selected =
-        |node, resident: &Resident| Some(node) == evacuated || named.contains(&resident.id);
+    let is_selected = |node, resident: &Resident| {
+        (Some(node) == evacuated && !resident.is_global) || named.contains(&resident.id)
+    };
     if with_volumes {
         survey::measure_disks(inventories, &mut hosts, is_selected).await?;
     }
@@ -179,7 +180,7 @@ fn describe(planned: &Move<'_>, resident: &Resident) -> MoveEvent {
     let mut clauses = vec![order.to_owned()];
     match planned.party[0] {
         first if first.id != resident.id => clauses.push(format!("together with {}", first.name)),
-        first if first.volumes.is_empty() => {}
+        _ if planned.party.iter().all(|member| member.volumes.is_empty()) => {}
         _ => clauses.push(format!("with {} MiB of volumes", mebibytes(planned.bytes))),
     }
     clauses.extend(resident.has_hook.then(|| format!("and {HOOK_WARNING}")));
@@ -187,7 +188,7 @@ fn describe(planned: &Move<'_>, resident: &Resident) -> MoveEvent {
     MoveEvent::new(name, from, to, MoveState::Planned, Some(clauses.join(", ")))
 }
 
-/// A planned move of containers that share volumes, or of a single one.
+/// A planned move of containers that share volumes or namespaces, or of a single one.
 struct Job {
     /// Each container, with the event of its plan.
     party: Vec<(Resident, MoveEvent)>,
@@ -226,7 +227,7 @@ impl Job {
             let detail = format!("{copied} of {} MiB", mebibytes(self.bytes));
             report(first_plan, MoveState::Copying, Some(detail), None);
         };
-        let result = match first.has_volumes {
+        let result = match self.party.iter().any(|(resident, _)| resident.has_volumes) {
             true => self.transfer(&inventories.site, progress).await,
             false => self.replace(inventories, &first.id).await,
         };
@@ -245,7 +246,7 @@ impl Job {
         Ok([nodes.live_engine(self.from)?, nodes.live_engine(self.to)?].map(Engine::clone))
     }
 
-    /// Moves a container without data.
+    /// Moves a container without data, with its sidecars.
     async fn replace(&self, inventories: &Inventories, id: &str) -> Result<()> {
         let [source, target] = &self.engines(&inventories.site)?;
         let service = source.inspect(id).await?.unit();
@@ -264,7 +265,7 @@ impl Job {
         };
         let generation = Generation::after(members.iter().map(|member| member.generation), order);
         let successor = target.ask(Receive::with(generation, &arrival)).await?;
-        driver.take_over(target, &successor).await
+        sidecars::take_over(inventories, driver, target, &successor).await
     }
 
     /// Moves containers with their volumes. A successor that has started can have written data, so it is not rolled back.
@@ -304,7 +305,7 @@ impl Job {
 pub(crate) async fn send(services: &Services, request: SendContainer) -> Result<Arrival> {
     let inspected = services.site.local.inspect(&request.container).await?;
     let nodes = services.site.nodes();
-    let mut package = Package::new(services, inspected, false).await?;
+    let mut package = Package::without_data(services, inspected).await?;
     let target = nodes.live_engine(request.node)?;
     package.send_images(&services.images, target).await?;
     Ok(package.arrival)

@@ -56,8 +56,8 @@ async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
         return Ok(());
     };
     let owner = Owner::Recipe(id.to_owned());
-    keepers::keep_networks(inventories, &owner, recipe.networks.keys()).await?;
-    for image in Vec::from_iter(recipe.images()) {
+    keepers::keep_networks(inventories, &owner, recipe.network_names()).await?;
+    for image in recipe.images() {
         match keepers::keep(inventories, &owner, Some(image), []).await {
             Err(error) if !error.is_not_found() && !error.is_unavailable() => {
                 tracing::warn!(%error, container = recipe.name, "could not protect an image for failover from a prune");

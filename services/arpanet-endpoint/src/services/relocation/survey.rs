@@ -17,7 +17,7 @@ use crate::services::recipe::ListResidents;
 use crate::transport::{Node, Site};
 
 /// Returns all members as the targets of moves and as deputies.
-pub(super) async fn hosts(inventories: &Inventories) -> Result<Vec<Host>> {
+pub(crate) async fn hosts(inventories: &Inventories) -> Result<Vec<Host>> {
     let statuses = inventories.site.cluster.nodes().await?;
     let nodes = inventories.site.nodes();
     let occupants = Occupant::all(&nodes, &inventories.removals(), |_| false);

@@ -26,14 +26,20 @@ const RETRY_TIME: Duration = Duration::from_secs(15);
 
 /// Starts an inspected successor, and returns the containers of its service when it has its name and the traffic. The last one of a service also ends the deploy.
 ///
+/// `precondition` runs first, while no node can give the successor traffic. Its error causes a rollback.
+///
 /// # Errors
 /// After a rollback, with the cause. [`Fault::Unavailable`] if its node stays unreachable.
 pub(super) async fn deploy(
     inventories: &Inventories,
     node: NodeAddr,
     successor: &Container,
+    precondition: impl Future<Output = Verdict>,
 ) -> Result<Vec<Member>> {
     let mut driver = Driver::lock(inventories, successor.unit()).await?;
+    if let verdict @ Err(_) = precondition.await {
+        driver.verdicts.insert(successor.id().to_owned(), verdict);
+    }
     let successors = [Member::live(node, successor)];
     driver.inspected = Some(successors[0].clone());
     driver.roll_out(&successors).await

@@ -8,6 +8,7 @@ use arpanet_core::application::ServingState;
 use arpanet_core::discovery::MemberState;
 use tokio::time::{Instant, sleep};
 
+use super::launch::Verdict;
 use super::{driver, members, readiness};
 use crate::docker::Container;
 use crate::error::{Error, Result};
@@ -23,9 +24,10 @@ pub(crate) async fn deploy(
     inventories: Arc<Inventories>,
     node: NodeAddr,
     successor: Container,
+    precondition: impl Future<Output = Verdict>,
 ) -> Result<()> {
     let Some(group) = successor.labels().membership() else {
-        return driver::deploy(&inventories, node, &successor)
+        return driver::deploy(&inventories, node, &successor, precondition)
             .await
             .map(drop);
     };
@@ -36,7 +38,7 @@ pub(crate) async fn deploy(
             let is_own = |known: &ContainerSummary| known.replica() == successor.replica();
             wait_for_others(&inventories, group, is_own).await?;
         }
-        let members = driver::deploy(&inventories, node, &successor).await?;
+        let members = driver::deploy(&inventories, node, &successor, precondition).await?;
         match members.iter().find(|member| member.key == successor.key()) {
             Some(member) if order == Order::DeployOnData => {
                 confirm(&inventories, node, &member.id, &member.replica).await

@@ -6,6 +6,7 @@ use arpanet_core::{AppAddr, NodeAddr};
 use serde::{Deserialize, Serialize};
 
 use super::readiness::Verify;
+use super::sidecars;
 use super::sockets::ListListeners;
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
@@ -15,7 +16,7 @@ use crate::services::start::Inspected;
 use crate::transport::{Engine, Site, peer_requests};
 
 /// The error is the end of a sentence about the container.
-pub(super) type Verdict = Result<(), String>;
+pub(crate) type Verdict = Result<(), String>;
 
 peer_requests! {
     /// Starts a container of the receiver unless it runs, and replies when it has its traffic.
@@ -32,6 +33,9 @@ pub(crate) struct LaunchPlan {
     /// After one replica has started on the data, no failure of another one can bring the predecessors back.
     ignores_failed_start: bool,
     needs_verdict: bool,
+    /// Whether it is the successor of a move or a failover.
+    #[serde(default)]
+    is_arriving: bool,
     /// The node and the id of a container that runs the previous version.
     earlier: Option<(NodeAddr, String)>,
 }
@@ -54,6 +58,7 @@ impl LaunchPlan {
             needs_start: !member.is_running,
             ignores_failed_start: is_on_data && members.iter().any(has_used_data),
             needs_verdict: !is_on_data && !is_failover,
+            is_arriving: is_latest && member.generation.order.is_move(),
             earlier: earlier.map(|other| (other.node, other.id.clone())),
         }
     }
@@ -72,13 +77,30 @@ impl LaunchPlan {
 
     /// Handles [`Launch`].
     pub(crate) async fn apply(self, inventories: &Inventories, engine: &Engine) -> Result<Verdict> {
-        if self.needs_start {
+        if self.needs_start || self.is_arriving {
             let inspected = engine.inspect(&self.container).await?;
+            let owner = inspected.settings().owner().map(str::to_owned);
+            if let Some(owner) = &owner
+                && let Err(cause) =
+                    sidecars::wait_for_owner(inventories, engine, owner, self.is_arriving).await
+            {
+                return Ok(Err(cause));
+            }
             let stopped = Inspected::new(inventories, engine, &inspected);
-            if let Err(error) = stopped.try_start(&self.former).await?
+            if self.needs_start
+                && let Err(error) = stopped.try_start(&self.former).await?
                 && !self.ignores_failed_start
             {
                 return Ok(Err(format!("could not start: {error}")));
+            }
+            if self.is_arriving {
+                let verdict =
+                    sidecars::launch_all(inventories, engine, &inspected, self.needs_verdict)
+                        .await?;
+                // The launch of its owner has verified a sidecar. After a failover, an owner is better than nothing.
+                if owner.is_some() || (verdict.is_err() && self.needs_verdict) {
+                    return Ok(verdict);
+                }
             }
         }
         if !self.needs_verdict {

@@ -140,6 +140,7 @@ impl Listing {
             for listed in list {
                 // One that a prune is removing would count as a container that has exited.
                 if listed.unit() == *service
+                    && !listed.is_unlisted()
                     && !removals.covers(listed)
                     && !engine.has_removed(listed).await
                 {

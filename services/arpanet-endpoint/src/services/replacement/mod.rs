@@ -4,6 +4,7 @@
 //! container waits for its [`readiness`], and does its [`retirement`]. [`upkeep`] continues what a client or another node has left, and
 //! [`ending`] lets a client stop or remove a replica in between.
 
+mod conversations;
 pub(crate) mod driver;
 pub(crate) mod ending;
 pub(crate) mod groups;
@@ -12,5 +13,6 @@ pub(crate) mod listing;
 pub(crate) mod members;
 pub(crate) mod readiness;
 pub(crate) mod retirement;
+pub(crate) mod sidecars;
 pub(crate) mod sockets;
 pub(super) mod upkeep;

@@ -32,6 +32,7 @@ const INSPECTION_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_OUTPUT_BYTES: usize = 2_000;
 const LOG_LINES: usize = 15;
+pub(super) const LOG_HEADING: &str = "The last lines of its log:";
 
 peer_requests! {
     /// Waits until a started container is ready, and gives it the traffic of its `former` addresses, too.
@@ -311,7 +312,7 @@ pub(super) async fn last_lines(engine: &Engine, id: &str) -> String {
     }
     match printable(lines.join("\n").as_bytes()).trim_end() {
         "" => String::new(),
-        lines => format!("\nThe last lines of its log:\n{lines}"),
+        lines => format!("\n{LOG_HEADING}\n{lines}"),
     }
 }
 

@@ -4,16 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::addr::ROUTER_ADDRESS;
 use arpanet_core::discovery::MemberState;
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::conversations::Conversations;
 use super::sockets::Sockets;
-use crate::docker::Status;
+use crate::docker::{Container, Status};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Place};
-use crate::transport::{CALL_TIMEOUT, LocalLock, Nodes, RETRY_INTERVAL, Site, peer_requests};
+use crate::transport::{
+    CALL_TIMEOUT, LocalLock, Nodes, RETRY_INTERVAL, Site, peer_requests, traffic,
+};
 
 /// Time in which a node gets the records of a renamed container.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,14 +74,7 @@ async fn drain_and_stop(inventories: &Inventories, id: &str) -> Result<()> {
             container.started_at(),
         ))
         .await;
-        let idle = async {
-            while (Sockets::of(site, &container).await)
-                .is_some_and(|sockets| sockets.connections > 0)
-            {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        let _ = timeout(grace, idle).await;
+        let _ = timeout(grace, wait_for_last_request(site, &container)).await;
     }
     // It can have got its name back meanwhile.
     let place = match site.inventory().containers.get(id) {
@@ -106,6 +103,29 @@ async fn drain_and_stop(inventories: &Inventories, id: &str) -> Result<()> {
         .await;
     }
     Ok(())
+}
+
+/// Waits until a container has no connections of clients, or only those that its server must close itself.
+async fn wait_for_last_request(site: &Site, container: &Container) {
+    let mut conversations = Conversations::default();
+    while let Some(sockets) = Sockets::of(site, container).await
+        && let Some(process) = container.process().filter(|_| sockets.connections > 0)
+    {
+        let mut all = traffic::of_process(process).await.unwrap_or_default();
+        all.retain(|own| {
+            sockets.listening.contains(&own.port) && *own.remote.ip() != ROUTER_ADDRESS
+        });
+        conversations.update(&all);
+        // The others are opening or closing. A program without a handler would cut its requests, so its clients get all the time.
+        if all.len() >= sockets.connections
+            && conversations.are_endless()
+            && (container.settings().has_stop_signal()
+                || traffic::handles_termination(process).await != Some(false))
+        {
+            return;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// A client that has begun to connect while this node's agent was down repeats its SYN later, and to the same container.

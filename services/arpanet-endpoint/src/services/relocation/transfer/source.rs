@@ -106,8 +106,13 @@ async fn unless_removed(engine: &Engine, id: &str, result: Result<()>) -> Result
 }
 
 /// Copies the images of a container to the target, and returns the request for its successor there.
-async fn pack(services: &Services, inspected: Container, target: &Engine) -> Result<Arrival> {
-    let mut package = Package::new(services, inspected, true).await?;
+async fn pack(
+    services: &Services,
+    inspected: Container,
+    party: &[String],
+    target: &Engine,
+) -> Result<Arrival> {
+    let mut package = Package::for_transfer(services, inspected, party).await?;
     package.send_images(&services.images, target).await?;
     Ok(package.arrival)
 }
@@ -122,7 +127,7 @@ impl Departure {
             start::check_unique(site, site.local.node, inspected.name())?;
             all.push(inspected);
         }
-        all.sort_by_key(Container::started_at);
+        all.sort_by_cached_key(|own| (own.settings().owner().is_some(), own.started_at()));
         let (mut volumes, mut usages) = (Vec::new(), BTreeMap::new());
         let mounts = all.iter().flat_map(Container::data_volumes);
         for name in BTreeSet::from_iter(mounts.map(|mount| mount.source)) {
@@ -145,7 +150,7 @@ impl Departure {
         let mut containers = Vec::new();
         for inspected in all {
             let is_running = inspected.is_running();
-            containers.push((pack(services, inspected, target).await?, is_running));
+            containers.push((pack(services, inspected, ids, target).await?, is_running));
         }
         Ok(Self {
             phase: Phase::Copying,
@@ -172,6 +177,7 @@ impl Departure {
     /// Protects the containers, their volumes and their copies from prunes on both nodes.
     async fn protect(&self, services: &Services, target: &Engine) -> Result<()> {
         let recipes = self.recipes();
+        let ids = Vec::from_iter(recipes.iter().map(|recipe| recipe.id.clone()));
         let images = recipes.iter().flat_map(|recipe| recipe.images());
         let networks = recipes.iter().flat_map(|recipe| recipe.networks.keys());
         let reservation = Reservation {
@@ -185,7 +191,7 @@ impl Departure {
             // A prune can have removed an image from the target since its copy.
             for recipe in Vec::from_iter(recipes.iter().filter(|_| reserved.is_err())) {
                 let inspected = services.site.local.inspect(&recipe.id).await?;
-                pack(services, inspected, target).await?;
+                pack(services, inspected, &ids, target).await?;
             }
             reserved.map(drop)
         });

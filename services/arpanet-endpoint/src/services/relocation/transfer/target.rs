@@ -14,7 +14,7 @@ use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::{Inventories, Owner, StoredState};
 use crate::keepers;
 use crate::model::{AnyContainer, Generation, Order, Removal, Transfer};
-use crate::services::recipe::Arrival;
+use crate::services::recipe::{Arrival, Recipe};
 use crate::services::successor::Successor;
 use crate::services::{Services, addresses, spares, start};
 use crate::transport::requests::Refresh;
@@ -142,13 +142,27 @@ async fn accept(services: &Services, shipment: Shipment) -> Result<()> {
         let mounted = Vec::from_iter(recipe.volumes.iter().map(|mount| mount.source.as_str()));
         keepers::keep(inventories, &owner(&transfer), Some(&recipe.image), mounted).await?;
     }
-    let (mut empty_volumes, mut ids) = (Vec::new(), Vec::new());
+    let (mut empty_volumes, mut ids) = (Vec::new(), Vec::<String>::new());
     for name in &transfer.volumes {
         if install_volume(site, name, &transfer.id).await? {
             empty_volumes.push(name.as_str());
         }
     }
-    for ((arrival, should_run), [_, key]) in containers.into_iter().zip(&transfer.containers) {
+    // The earlier id and the name of each container so far. Owners precede their sidecars.
+    let mut earlier = Vec::<(String, String)>::new();
+    for ((mut arrival, should_run), [_, key]) in containers.into_iter().zip(&transfer.containers) {
+        let Recipe {
+            id, name, settings, ..
+        } = &mut arrival.recipe;
+        let is_owner = |(id, name): &(String, String)| {
+            settings
+                .owner()
+                .is_some_and(|owner| id.starts_with(owner) || name == owner)
+        };
+        if let Some(index) = earlier.iter().position(is_owner) {
+            settings.set_owner(&ids[index]);
+        }
+        earlier.push((id.clone(), name.clone()));
         let order = match should_run {
             true => Order::MoveStopFirst,
             false => Order::MoveStopped,

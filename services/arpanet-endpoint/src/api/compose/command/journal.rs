@@ -1,0 +1,322 @@
+//! What one command of Compose has done to a project so far, and what follows from that. Without I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use arpanet_core::NodeAddr;
+use tokio::time::Instant;
+
+use crate::docker::labels::Dependency;
+use crate::docker::{Container, Labels, Settings, Status, labels};
+use crate::error::Error;
+use crate::model::{AnyContainer, Defect, Generation, means, split_temporary};
+use crate::transport::Nodes;
+
+/// Compose polls a container twice a second. After this time without a request, it no longer waits for one.
+pub(super) const QUIET_TIME: Duration = Duration::from_millis(1_500);
+/// After this time without a request, a client has ended, or is busy with a hook.
+const ABSENCE_TIME: Duration = Duration::from_secs(5);
+
+/// A container that the command has stopped or created.
+#[derive(Debug, Clone)]
+pub(super) struct Part {
+    pub(super) node: NodeAddr,
+    pub(super) id: String,
+    pub(super) replica: String,
+    pub(super) settings: Settings,
+    /// `None` unless it is a sidecar.
+    pub(super) owner: Option<Owner>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Owner {
+    pub(super) id: String,
+    pub(super) replica: String,
+    pub(super) service: String,
+}
+
+impl Part {
+    pub(super) fn new(
+        nodes: &Nodes,
+        node: NodeAddr,
+        id: &str,
+        replica: &str,
+        settings: Settings,
+    ) -> Self {
+        let owner = (settings.owner())
+            .and_then(|owner| nodes.containers().find(|known| means(owner, *known)));
+        Self {
+            node,
+            id: id.to_owned(),
+            replica: replica.to_owned(),
+            owner: owner.map(|known| Owner {
+                id: known.id.clone(),
+                replica: known.replica().to_owned(),
+                service: known.labels().get(labels::SERVICE).to_owned(),
+            }),
+            settings,
+        }
+    }
+
+    pub(super) fn of(nodes: &Nodes, node: NodeAddr, inspected: &Container) -> Self {
+        Self::new(
+            nodes,
+            node,
+            inspected.id(),
+            inspected.replica(),
+            inspected.settings(),
+        )
+    }
+
+    pub(super) fn labels(&self) -> Labels<'_> {
+        self.settings.labels()
+    }
+
+    pub(super) fn key(&self) -> &str {
+        Some(self.labels().get(labels::ID))
+            .filter(|key| !key.is_empty())
+            .unwrap_or(&self.id)
+    }
+
+    pub(super) fn service(&self) -> &str {
+        self.labels().get(labels::SERVICE)
+    }
+
+    pub(super) fn depends_on(&self, services: &BTreeSet<String>) -> bool {
+        self.labels()
+            .dependencies()
+            .any(|other| services.contains(other.service))
+    }
+}
+
+/// A container that ran until the command stopped it.
+#[derive(Debug, Clone)]
+pub(super) struct Stopped {
+    pub(super) part: Part,
+    pub(super) has_data: bool,
+    pub(super) is_aside: bool,
+    /// Whether it is a sidecar that runs again, because its owner keeps serving.
+    pub(super) is_resumed: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Created {
+    pub(super) part: Part,
+    /// The start of the id of the container that it replaces.
+    pub(super) predecessor: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// The client's request for the start waits for the result.
+    Awaited,
+    /// That request has got its response, so a later one must report a failure.
+    Detached,
+}
+
+#[derive(Debug)]
+pub(super) struct Journal {
+    /// By the names of their replicas.
+    pub(super) stopped: BTreeMap<String, Stopped>,
+    /// In the order of their creation, so each follows its dependencies.
+    pub(super) created: Vec<Created>,
+    /// The keys of the containers whose start has been requested.
+    pub(super) requested: BTreeSet<String>,
+    /// The keys of those that have started without a deploy.
+    pub(super) started: BTreeSet<String>,
+    /// The errors of the sidecars that could not start, by their keys.
+    pub(super) refused: BTreeMap<String, String>,
+    /// The deploys that are under way, each with its service, by the keys of their containers.
+    pub(super) deploys: BTreeMap<String, (String, Progress)>,
+    pub(super) first_deploy: Option<Instant>,
+    /// The keys of the sidecars that have become ready.
+    pub(super) verified: BTreeSet<String>,
+    /// The services for which the client still waited at its last look.
+    pub(super) unmet: BTreeSet<String>,
+    /// The ids of the commands in containers that can be `post_start` hooks.
+    pub(super) hooks: BTreeSet<String>,
+    /// The services whose new version has failed, or was undone.
+    pub(super) failed: BTreeSet<String>,
+    /// The first error.
+    pub(super) failure: Option<Error>,
+    pub(super) is_reported: bool,
+    /// Whether something has failed since the last complete undo.
+    pub(super) needs_undo: bool,
+    /// The number of the client's requests that are under way, and of its hooks that run.
+    pub(super) activities: usize,
+    pub(super) last_activity: Instant,
+    pub(super) is_watched: bool,
+    /// Whether it has failed, and a later command has begun before the end of its undo.
+    pub(super) is_superseded: bool,
+    pub(super) is_over: bool,
+}
+
+impl Journal {
+    pub(super) fn new() -> Self {
+        Self {
+            stopped: BTreeMap::new(),
+            created: Vec::new(),
+            requested: BTreeSet::new(),
+            started: BTreeSet::new(),
+            refused: BTreeMap::new(),
+            deploys: BTreeMap::new(),
+            first_deploy: None,
+            verified: BTreeSet::new(),
+            unmet: BTreeSet::new(),
+            hooks: BTreeSet::new(),
+            failed: BTreeSet::new(),
+            failure: None,
+            is_reported: false,
+            needs_undo: false,
+            activities: 0,
+            last_activity: Instant::now(),
+            is_watched: false,
+            is_superseded: false,
+            is_over: false,
+        }
+    }
+
+    pub(super) fn is_silent_for(&self, time: Duration) -> bool {
+        self.activities == 0 && self.last_activity.elapsed() >= time
+    }
+
+    pub(super) fn has_client(&self) -> bool {
+        !self.is_over && !self.is_silent_for(ABSENCE_TIME)
+    }
+
+    /// Whether a stop or a creation must belong to a later command. Compose sends all of these before its first start.
+    pub(super) fn is_past_creations(&self) -> bool {
+        !self.requested.is_empty()
+            || self.failure.is_some()
+            || (self.created.is_empty() && !self.has_client())
+    }
+
+    /// Whether an id or a temporary name means one of its containers.
+    pub(super) fn has(&self, reference: &str) -> bool {
+        let replica = split_temporary(reference).map(|(_, replica)| replica);
+        let created = self.created.iter().map(|own| &own.part);
+        let mut parts = created.chain(self.stopped.values().map(|own| &own.part));
+        parts.any(|part| part.id == reference || Some(&*part.replica) == replica)
+    }
+
+    pub(super) fn successor_of(&self, stopped: &Part) -> Option<&Created> {
+        self.created
+            .iter()
+            .find(|new| new.part.replica == stopped.replica)
+    }
+
+    /// Iterates over the containers without a successor that the client has stopped for the replacement of a dependency.
+    pub(super) fn stopped_dependents(&self) -> impl Iterator<Item = &Part> + Clone {
+        let is_replaced = |other: Dependency<'_>| {
+            other.restarts
+                && self
+                    .created
+                    .iter()
+                    .any(|new| new.part.service() == other.service)
+        };
+        let stopped = self.stopped.values().map(|own| &own.part);
+        stopped.filter(move |part| {
+            self.successor_of(part).is_none() && part.labels().dependencies().any(is_replaced)
+        })
+    }
+
+    /// Returns the containers whose start the client has yet to request.
+    pub(super) fn waiting(&self, nodes: &Nodes) -> Vec<&Part> {
+        let all = self
+            .created
+            .iter()
+            .map(|new| &new.part)
+            .chain(self.stopped_dependents());
+        let mut waiting = Vec::from_iter(all.filter(|part| !self.requested.contains(part.key())));
+        waiting.retain(|part| {
+            let mut own = nodes
+                .get(part.node)
+                .into_iter()
+                .flat_map(|node| node.containers());
+            own.any(|known| known.key() == part.key() && !known.is_running)
+        });
+        waiting
+    }
+
+    /// Whether the client has requested its last start, and all have ended.
+    pub(super) fn has_started_all(&self, nodes: &Nodes) -> bool {
+        !self.requested.is_empty() && self.deploys.is_empty() && self.waiting(nodes).is_empty()
+    }
+
+    /// Whether the deploy of a container delays the start of another service.
+    ///
+    /// A dependent service that starts first does not count: it serves meanwhile, and should keep its version if the deploy fails.
+    pub(super) fn is_in_the_way(&self, nodes: &Nodes, deployed: Labels<'_>) -> bool {
+        let service = deployed.get(labels::SERVICE);
+        let mut dependents = BTreeSet::from([service.to_owned()]);
+        for Created { part, .. } in &self.created {
+            if part.depends_on(&dependents) {
+                dependents.insert(part.service().to_owned());
+            }
+        }
+        self.waiting(nodes).into_iter().any(|part| {
+            let serves = Generation::of(part.labels()).is_some();
+            let is_in_group = deployed.membership().is_some()
+                && part.labels().membership() == deployed.membership();
+            part.service() != service
+                && !is_in_group
+                && !(serves && dependents.contains(part.service()))
+        })
+    }
+
+    /// Iterates over the new sidecars of a service.
+    pub(super) fn sidecars_of<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Part> {
+        let created = self.created.iter().map(|new| &new.part);
+        created.filter(move |part| {
+            part.owner
+                .as_ref()
+                .is_some_and(|owner| owner.service == service)
+        })
+    }
+
+    /// Notes whether an inspection shows a container as the client wants it. With `can_wait_for_all`, that can be the option `--wait`.
+    pub(super) fn note_inspection(
+        &mut self,
+        nodes: &Nodes,
+        shown: &Container,
+        can_wait_for_all: bool,
+    ) {
+        let service = shown.labels().get(labels::SERVICE).to_owned();
+        let waiting = self.waiting(nodes);
+        let dependencies = waiting.iter().flat_map(|part| part.labels().dependencies());
+        let mut conditions = dependencies.filter(|other| other.service == service);
+        let is_unmet = match waiting.is_empty() {
+            true => can_wait_for_all && (is_broken(shown) || shown.has_health("starting")),
+            false => conditions.any(|condition| {
+                let has_completed = shown.status() == Status::Ended && shown.exit_code() == Some(0);
+                (condition.awaits_health && !shown.has_health("healthy"))
+                    || (condition.awaits_completion && !has_completed)
+            }),
+        };
+        drop(conditions);
+        self.last_activity = Instant::now();
+        match is_unmet && shown.status() != Status::Created {
+            true => self.unmet.insert(service),
+            false => self.unmet.remove(&service),
+        };
+    }
+
+    /// Notes the request for a start. The client has then stopped waiting for the container's dependencies, which can be optional.
+    pub(super) fn note_start(&mut self, container: &Container) {
+        self.requested.insert(container.key().to_owned());
+        for dependency in container.labels().dependencies() {
+            self.unmet.remove(dependency.service);
+        }
+    }
+
+    pub(super) fn note_failure(&mut self, error: &Error) {
+        self.failure.get_or_insert_with(|| error.clone());
+        self.needs_undo = true;
+    }
+}
+
+/// Whether an inspected container has failed by itself. One that its restart policy has brought back has not.
+pub(super) fn is_broken(container: &Container) -> bool {
+    Defect::of(container, false)
+        .is_some_and(|defect| defect != Defect::Restarted && defect.blames_version())
+}

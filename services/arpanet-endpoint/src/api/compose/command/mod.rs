@@ -1,0 +1,552 @@
+//! Follows each `compose up` of this node's clients, so that a failed one leaves nothing down that ran before.
+//!
+//! Compose stops and removes the old containers before it starts any new one, and starts nothing more after an error. So the endpoint keeps
+//! a [`journal`], only sets those containers [aside](crate::services::aside), and can [`undo`] that. [`starts`] keeps a deploy from
+//! delaying the other services.
+//!
+//! Compose reports no result. A command has failed if a request has, or if its client goes silent while a container that it waits for is
+//! not ready. The journal is only in memory; without it, an interrupted command ends as on one engine.
+
+mod journal;
+pub(in crate::api) mod starts;
+mod undo;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use hyper::header::USER_AGENT;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedRwLockReadGuard, RwLock};
+use tokio::time::{Instant, sleep, timeout};
+
+use self::journal::{Created, Journal, Part, QUIET_TIME, Stopped};
+use crate::decisions::overlap::requested_order;
+use crate::docker::{Container, Labels, Status, labels};
+use crate::error::{Error, Result};
+use crate::inventory::Inventories;
+use crate::model::{AnyContainer, Capability, Generation, Order, Place};
+use crate::services::aside::{self, SetAside};
+use crate::services::creation;
+use crate::transport::{Engine, Filters, Request};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the response with an error waits for the undo.
+const UNDO_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Whether Compose has sent a request. Other clients inspect containers at any time.
+pub(in crate::api) fn is_from_compose(request: &Request) -> bool {
+    let agent = request.headers.get(USER_AGENT);
+    agent.is_some_and(|agent| agent.as_bytes().starts_with(b"compose/"))
+}
+
+/// Returns the project that the filters of a list or a stream select as a whole.
+pub(in crate::api) fn project_of(filters: &Filters) -> Option<&str> {
+    let mut all = filters.get("label").iter();
+    let is_for_hooks = all.clone().any(|label| label.starts_with(labels::HOOK));
+    all.find_map(|label| label.strip_prefix(labels::PROJECT)?.strip_prefix('='))
+        .filter(|_| !is_for_hooks)
+}
+
+/// One run of Compose for a project.
+#[derive(Debug)]
+pub(in crate::api) struct Command {
+    inventories: Arc<Inventories>,
+    journal: Mutex<Journal>,
+    /// Each step of the client shares this, and an undo has it alone.
+    turn: Arc<RwLock<()>>,
+}
+
+/// Counts as an activity of a command's client until it is dropped.
+#[derive(Debug)]
+struct Activity(Arc<Command>);
+
+impl Drop for Activity {
+    fn drop(&mut self) {
+        let mut journal = self.0.journal.lock();
+        (journal.activities, journal.last_activity) = (journal.activities - 1, Instant::now());
+    }
+}
+
+/// A request that changes a container of a command. No undo runs until it is dropped.
+#[derive(Debug)]
+pub(in crate::api) struct Step {
+    activity: Activity,
+    _turn: OwnedRwLockReadGuard<()>,
+}
+
+impl Command {
+    fn begin_activity(self: &Arc<Self>) -> Activity {
+        self.journal.lock().activities += 1;
+        self.watch();
+        Activity(Arc::clone(self))
+    }
+
+    /// # Errors
+    /// The failure of the command, if the step has had to wait for the undo of that.
+    async fn begin_step(self: &Arc<Self>) -> Result<Step> {
+        let (activity, _turn) = (
+            self.begin_activity(),
+            Arc::clone(&self.turn).read_owned().await,
+        );
+        let failure = self.journal.lock().failure.clone();
+        failure.map_or(Ok(Step { activity, _turn }), Err)
+    }
+
+    /// Makes sure that a task ends or undoes the command when its client has gone silent.
+    fn watch(self: &Arc<Self>) {
+        if std::mem::replace(&mut self.journal.lock().is_watched, true) {
+            return;
+        }
+        let command = Arc::clone(self);
+        self.inventories.site.spawn(async move {
+            loop {
+                sleep(POLL_INTERVAL).await;
+                let (needs_undo, has_ended) = command.review();
+                if needs_undo {
+                    undo::undo(&command).await;
+                } else if has_ended {
+                    return undo::finish(&command).await;
+                }
+                let mut journal = command.journal.lock();
+                journal.is_watched = journal.has_client()
+                    || (!journal.is_over && (journal.needs_undo || !journal.deploys.is_empty()));
+                if !journal.is_watched {
+                    return;
+                }
+            }
+        });
+    }
+
+    /// Returns whether the command needs an undo, and whether it has ended.
+    fn review(&self) -> (bool, bool) {
+        let (nodes, mut journal) = (self.inventories.site.nodes(), self.journal.lock());
+        let is_quiet = journal.is_silent_for(QUIET_TIME);
+        if is_quiet && !journal.unmet.is_empty() {
+            journal.unmet.clear();
+            journal.note_failure(&Error::conflict(
+                "the command has ended, because a container has not become ready",
+            ));
+            journal.is_reported = true;
+        }
+        let has_ended = match journal.failure {
+            Some(_) => journal.is_reported && journal.deploys.is_empty(),
+            None => is_quiet && journal.has_started_all(&nodes),
+        };
+        (
+            journal.needs_undo && !journal.is_over,
+            has_ended && is_quiet,
+        )
+    }
+
+    /// Undoes the command after an error, and returns its first one for the client.
+    async fn fail(self: &Arc<Self>, error: &Error) -> Error {
+        let (_activity, command) = (self.begin_activity(), Arc::clone(self));
+        let first = {
+            let mut journal = self.journal.lock();
+            journal.note_failure(error);
+            journal.is_reported = true;
+            journal.failure.clone()
+        };
+        let undone = self.inventories.site.complete(async move {
+            undo::undo(&command).await;
+            Ok(())
+        });
+        let _ = timeout(UNDO_TIMEOUT, undone).await;
+        first.unwrap_or_else(|| error.clone())
+    }
+
+    /// Ends the command now if its result is known, or will be after [`QUIET_TIME`].
+    async fn settle(self: &Arc<Self>) {
+        let since = self.journal.lock().last_activity;
+        let is_undecided = |journal: &Journal| {
+            !journal.unmet.is_empty()
+                && journal.last_activity == since
+                && journal.activities == 0
+                && journal.has_client()
+        };
+        while is_undecided(&self.journal.lock()) {
+            sleep(POLL_INTERVAL).await;
+        }
+        if self.journal.lock().needs_undo {
+            undo::undo(self).await;
+        }
+        let has_ended = {
+            let journal = self.journal.lock();
+            match journal.failure {
+                Some(_) => journal.is_reported || !journal.has_client(),
+                None => {
+                    journal.activities == 0
+                        && journal.unmet.is_empty()
+                        && journal.has_started_all(&self.inventories.site.nodes())
+                }
+            }
+        };
+        let is_pending = {
+            let mut journal = self.journal.lock();
+            // The next command must not get this one's error.
+            let is_pending = has_ended && (journal.needs_undo || !journal.deploys.is_empty());
+            journal.is_superseded |= is_pending;
+            is_pending
+        };
+        if has_ended && !is_pending {
+            undo::finish(self).await;
+        }
+    }
+}
+
+impl Step {
+    fn command(&self) -> &Arc<Command> {
+        &self.activity.0
+    }
+
+    /// Records a container that is about to be stopped. Returns false for a sidecar that must keep running.
+    pub(in crate::api) fn note_stop(&self, engine: &Engine, container: &Container) -> bool {
+        let (nodes, mut journal) = (
+            self.command().inventories.site.nodes(),
+            self.command().journal.lock(),
+        );
+        if journal
+            .stopped
+            .get(container.name())
+            .is_some_and(|own| own.is_resumed && own.part.id == container.id())
+        {
+            return false;
+        } else if container.status() == Status::Running && container.place() == Place::Current {
+            let part = Part::of(&nodes, engine.node, container);
+            let stopped = Stopped {
+                part,
+                has_data: !container.data().is_empty(),
+                is_aside: false,
+                is_resumed: false,
+            };
+            journal.stopped.insert(container.name().to_owned(), stopped);
+        }
+        true
+    }
+
+    /// Sets a container aside in place of its removal, if it has run and has a successor. Returns whether it has done so.
+    pub(in crate::api) async fn set_aside(&self, engine: &Engine, container: &Container) -> bool {
+        let (command, replica) = (self.command(), container.name());
+        let is_predecessor = {
+            let journal = command.journal.lock();
+            let stopped = journal
+                .stopped
+                .get(replica)
+                .filter(|own| own.part.id == container.id());
+            let successor = stopped.and_then(|own| journal.successor_of(&own.part));
+            successor
+                .and_then(|new| new.predecessor.as_ref())
+                .is_some_and(|start| container.id().starts_with(start))
+        };
+        let is_possible = command
+            .inventories
+            .site
+            .nodes()
+            .all_have(Capability::KEEPERS);
+        let is_aside = is_predecessor
+            && is_possible
+            && engine
+                .ask(SetAside::with(container.id(), replica))
+                .await
+                .is_ok();
+        if let Some(stopped) = command
+            .journal
+            .lock()
+            .stopped
+            .get_mut(replica)
+            .filter(|_| is_aside)
+        {
+            stopped.is_aside = true;
+        }
+        is_aside
+    }
+
+    /// Records a new container. If its predecessor keeps serving, this also starts the sidecars of that, which Compose has just stopped.
+    pub(in crate::api) async fn note_creation(
+        &self,
+        new: &creation::Created,
+        predecessor: Option<String>,
+    ) {
+        let (command, plan) = (self.command(), &new.plan);
+        let nodes = command.inventories.site.nodes();
+        let part = Part::new(
+            &nodes,
+            new.engine.node,
+            new.container.id(),
+            plan.replica(),
+            plan.settings.clone(),
+        );
+        let keeps_serving = |owner: &str| {
+            let is_deploy = Generation::of(plan.settings.labels())
+                .is_some_and(|own| own.order == Order::Deploy);
+            is_deploy
+                && nodes.all_have(Capability::KEEPERS)
+                && predecessor
+                    .as_ref()
+                    .is_some_and(|start| owner.starts_with(start))
+        };
+        let mut sidecars = Vec::new();
+        {
+            let mut journal = command.journal.lock();
+            // The client of an earlier version has left, and the failure of its deploy would now be reported to this one.
+            journal
+                .deploys
+                .retain(|_, (service, _)| service != part.service());
+            journal
+                .created
+                .retain(|earlier| earlier.part.replica != part.replica);
+            journal.created.push(Created {
+                part,
+                predecessor: predecessor.clone(),
+            });
+            for own in journal.stopped.values_mut() {
+                let may_overlap =
+                    !own.has_data && requested_order(own.part.labels()) != Some(false);
+                if may_overlap
+                    && own
+                        .part
+                        .owner
+                        .as_ref()
+                        .is_some_and(|owner| keeps_serving(&owner.id))
+                {
+                    own.is_resumed = true;
+                    sidecars.push(own.part.id.clone());
+                }
+            }
+        }
+        for id in sidecars {
+            if let Some((node, _)) = nodes.container(&id)
+                && let Some(engine) = &node.engine
+            {
+                let _ = engine.start(&id).await;
+            }
+        }
+    }
+}
+
+/// The commands of this node's clients, by their projects.
+#[derive(Debug)]
+pub(crate) struct Commands {
+    inventories: Arc<Inventories>,
+    by_project: Mutex<BTreeMap<String, Arc<Command>>>,
+    beginning: Mutex<()>,
+    /// The project of each stream of events that Compose has open, as for `logs --follow`. It then inspects containers at any time.
+    followers: Mutex<Vec<Weak<String>>>,
+}
+
+impl Commands {
+    pub(in crate::api) fn new(inventories: Arc<Inventories>) -> Self {
+        Self {
+            inventories,
+            by_project: Mutex::default(),
+            beginning: Mutex::default(),
+            followers: Mutex::default(),
+        }
+    }
+
+    fn all(&self) -> BTreeMap<String, Arc<Command>> {
+        let mut all = self.by_project.lock();
+        all.retain(|_, command| {
+            let journal = command.journal.lock();
+            !journal.is_over && !journal.is_silent_for(aside::MAX_AGE)
+        });
+        all.clone()
+    }
+
+    /// Returns the command to which a request for a container with these labels belongs. Only Compose belongs to one that has failed.
+    fn find(&self, all_labels: Labels<'_>, is_compose: bool) -> Option<Arc<Command>> {
+        let command = self.all().remove(all_labels.get(labels::PROJECT))?;
+        let journal = command.journal.lock();
+        let applies = !journal.is_superseded
+            && (journal.failure.is_none() || is_compose || !journal.is_reported);
+        drop(journal);
+        applies.then_some(command)
+    }
+
+    /// Returns a new command for a project, and ends the earlier one.
+    fn begin(&self, project: &str) -> Arc<Command> {
+        let command = Arc::new(Command {
+            inventories: Arc::clone(&self.inventories),
+            journal: Mutex::new(Journal::new()),
+            turn: Arc::default(),
+        });
+        // A container outside of a project has a command of its own.
+        if !project.is_empty()
+            && let Some(earlier) = self
+                .by_project
+                .lock()
+                .insert(project.to_owned(), Arc::clone(&command))
+        {
+            earlier.journal.lock().is_over = true;
+            self.inventories
+                .site
+                .spawn(async move { undo::finish(&earlier).await });
+        }
+        command
+    }
+
+    /// Begins a creation or a stop, which can be the first step of a command. Returns `None` for a container that is no replica of Compose.
+    ///
+    /// # Errors
+    /// The failure of the command, so that Compose changes nothing after the undo.
+    pub(in crate::api) async fn begin_or_continue(
+        &self,
+        all_labels: Labels<'_>,
+        is_compose: bool,
+    ) -> Result<Option<Step>> {
+        let project = all_labels.get(labels::PROJECT);
+        if project.is_empty() || !all_labels.is_set(labels::CONFIG_HASH) || all_labels.is_command()
+        {
+            return Ok(None);
+        }
+        let continues = |command: &Arc<Command>| {
+            let journal = command.journal.lock();
+            !journal.is_past_creations()
+                || (journal.failure.is_some() && is_compose && journal.has_client())
+        };
+        // Concurrent requests of one client must get the same command.
+        let command = {
+            let _lock = self.beginning.lock();
+            self.find(all_labels, is_compose)
+                .filter(continues)
+                .unwrap_or_else(|| self.begin(project))
+        };
+        command.begin_step().await.map(Some)
+    }
+
+    /// Same as [`begin_or_continue`](Self::begin_or_continue), for a step that begins no command.
+    pub(in crate::api) async fn step(
+        &self,
+        all_labels: Labels<'_>,
+        is_compose: bool,
+    ) -> Result<Option<Step>> {
+        let is_current = |command: &Arc<Command>| {
+            let journal = command.journal.lock();
+            journal.has_client()
+                && !all_labels.is_command()
+                && (journal.failure.is_none() || is_compose)
+        };
+        match self.find(all_labels, is_compose).filter(is_current) {
+            Some(command) => command.begin_step().await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    fn with_container(&self, reference: &str) -> Option<Arc<Command>> {
+        self.all().into_values().find(|command| {
+            let journal = command.journal.lock();
+            !journal.is_superseded && !journal.created.is_empty() && journal.has(reference)
+        })
+    }
+
+    /// Fails if the command with a container has failed. Compose would otherwise only learn that the undo has removed that.
+    pub(in crate::api) async fn check(&self, reference: &str) -> Result<()> {
+        let command = self.with_container(reference);
+        let failure = command
+            .as_ref()
+            .and_then(|own| own.journal.lock().failure.clone());
+        match command.zip(failure) {
+            Some((command, failure)) => Err(command.fail(&failure).await),
+            None => Ok(()),
+        }
+    }
+
+    /// Undoes the command with a container after a request for that has failed. Returns the error for the client.
+    pub(in crate::api) async fn fail(
+        &self,
+        reference: &str,
+        error: Error,
+        is_compose: bool,
+    ) -> Error {
+        let is_affected = |command: &Arc<Command>| {
+            let journal = command.journal.lock();
+            journal.has_client() && (is_compose || !journal.is_reported)
+        };
+        match self.with_container(reference).filter(is_affected) {
+            Some(command) => command.fail(&error).await,
+            None => error,
+        }
+    }
+
+    /// Same as [`fail`](Self::fail), for the creation of a container with these labels.
+    pub(in crate::api) async fn fail_creation(
+        &self,
+        all_labels: Labels<'_>,
+        error: Error,
+    ) -> Error {
+        let is_affected = |command: &Arc<Command>| {
+            command.journal.lock().has_client() && !all_labels.is_one_off()
+        };
+        match self.find(all_labels, false).filter(is_affected) {
+            Some(command) => command.fail(&error).await,
+            None => error,
+        }
+    }
+
+    /// Notes an inspection, as Compose gets it.
+    pub(in crate::api) fn note_inspection(&self, shown: &Container) {
+        let project = shown.labels().get(labels::PROJECT);
+        let is_followed =
+            (self.followers.lock().iter().filter_map(Weak::upgrade)).any(|other| *other == project);
+        if let Some(command) = self
+            .find(shown.labels(), true)
+            .filter(|_| !shown.labels().is_command())
+        {
+            let mut journal = command.journal.lock();
+            if journal.has_client() && journal.failure.is_none() {
+                journal.note_inspection(&self.inventories.site.nodes(), shown, !is_followed);
+            }
+        }
+    }
+
+    /// Notes a stream of a project's events, which lasts as long as the result.
+    pub(in crate::api) fn note_follower(&self, project: &str) -> Arc<String> {
+        let (mut followers, stream) = (self.followers.lock(), Arc::new(project.to_owned()));
+        followers.retain(|other| other.strong_count() > 0);
+        followers.push(Arc::downgrade(&stream));
+        stream
+    }
+
+    /// Notes a command in a container, which can be a `post_start` hook.
+    pub(in crate::api) fn note_exec(&self, container: &Container, id: &str) {
+        if let Some(command) = self.find(container.labels(), true) {
+            let mut journal = command.journal.lock();
+            if journal.has_client() && journal.requested.contains(container.key()) {
+                journal.hooks.insert(id.to_owned());
+            }
+        }
+    }
+
+    pub(in crate::api) fn is_hook(&self, exec: &str) -> bool {
+        self.all()
+            .values()
+            .any(|command| command.journal.lock().hooks.contains(exec))
+    }
+
+    /// Undoes the command whose `post_start` hook has failed.
+    pub(in crate::api) async fn fail_hook(&self, exec: &str) {
+        let command = self
+            .all()
+            .into_values()
+            .find(|command| command.journal.lock().hooks.contains(exec));
+        if let Some(command) = command {
+            command
+                .fail(&Error::conflict("a post_start hook has failed"))
+                .await;
+        }
+    }
+
+    /// Lets the commands of a project, or of all, end before a client looks at their result.
+    pub(in crate::api) async fn settle(&self, project: Option<&str>) {
+        for (name, command) in self.all() {
+            if project.is_none_or(|project| project == name) {
+                let settled = self.inventories.site.complete(async move {
+                    command.settle().await;
+                    Ok(())
+                });
+                let _ = timeout(UNDO_TIMEOUT, settled).await;
+            }
+        }
+    }
+}

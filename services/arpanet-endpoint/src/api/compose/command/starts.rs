@@ -1,0 +1,339 @@
+//! Starts the containers of a command. The response to the start of a successor should have the result of its deploy.
+//!
+//! Compose starts no dependent service before that response, and version 5.5 no other container at all. The successor can need one of them
+//! to become ready. So a deploy that is in the way is *detached*: its start returns early, and the command's last start has its result.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_core::application::ServingState;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::journal::{Created, Journal, Part, Progress};
+use super::{Command, Commands, POLL_INTERVAL};
+use crate::docker::{Container, labels};
+use crate::error::{Error, Fault, Result};
+use crate::inventory::Inventories;
+use crate::model::{AnyContainer, ContainerSummary, Defect, Place};
+use crate::services::replacement::launch::Verdict;
+use crate::services::replacement::{groups, readiness, sidecars};
+use crate::services::start::Inspected;
+use crate::services::{addresses, global};
+use crate::transport::{Change, Engine, Parameters};
+
+/// How long the deploys of a command can delay its other starts. Most broken versions fail sooner, so their dependents never start.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Starts an inspected container for a client.
+pub(in crate::api) async fn start(
+    commands: &Commands,
+    engine: &Engine,
+    container: &Container,
+    parameters: &Parameters,
+    is_compose: bool,
+) -> Result<Change> {
+    let (inventories, all_labels) = (&commands.inventories, container.labels());
+    let live = Inspected::new(inventories, engine, container);
+    let former = addresses::for_first_start(container);
+    let is_deploy = container.place() == Place::Next || global::is_original(container);
+    let command = match commands
+        .find(all_labels, is_compose)
+        .filter(|_| !all_labels.is_one_off())
+    {
+        Some(command) => command,
+        None if is_deploy => commands.begin(all_labels.get(labels::PROJECT)),
+        None => return live.start(&former, parameters).await,
+    };
+    let _activity = command.begin_activity();
+    let step = command.begin_step().await?;
+    if all_labels.is_set(labels::HOOK) {
+        let started = live.start(&former, parameters).await;
+        command.follow_hook(engine, container.id(), started.clone().err());
+        return started;
+    }
+    command.journal.lock().note_start(container);
+    let mut change = Change::Made;
+    if container.place() != Place::Next {
+        change = match Box::pin(live.start(&former, parameters)).await {
+            Ok(change) => change,
+            Err(error) => {
+                drop(step);
+                return Err(command.explain(container, error).await);
+            }
+        };
+        command
+            .journal
+            .lock()
+            .started
+            .insert(container.key().to_owned());
+        super::undo::give_up_data(&command, container).await;
+    }
+    drop(step);
+    if is_deploy {
+        command.adopt_dependents(container).await;
+        Box::pin(command.deploy(engine, container)).await?;
+    }
+    command.wait_if_last().await.map(|()| change)
+}
+
+/// Starts a successor that can run beside its predecessor, before its turn. It gets no traffic until then. Returns whether it runs.
+async fn start_early(inventories: &Inventories, engine: &Engine, successor: &Container) -> bool {
+    let nodes = inventories.site.nodes();
+    let is_own = |known: &ContainerSummary| known.key() == successor.key() && known.is_running;
+    if successor.place() != Place::Next || nodes.containers().any(is_own) {
+        return true;
+    }
+    let (live, former) = (
+        Inspected::new(inventories, engine, successor),
+        addresses::for_first_start(successor),
+    );
+    !successor
+        .generation()
+        .unwrap_or_default()
+        .order
+        .stops_first()
+        && live.start(&former, &Parameters::default()).await.is_ok()
+}
+
+impl Command {
+    /// Returns the error for a failed start. That of a sidecar rolls its owner back, which can also be the cause.
+    async fn explain(&self, container: &Container, error: Error) -> Error {
+        let is_awaited = |journal: &Journal| {
+            let mut services = journal.deploys.values().map(|(service, _)| service);
+            services.any(|service| {
+                journal
+                    .sidecars_of(service)
+                    .any(|own| own.key() == container.key())
+            })
+        };
+        if error.is_unavailable() || !is_awaited(&self.journal.lock()) {
+            return error;
+        }
+        self.journal
+            .lock()
+            .refused
+            .insert(container.key().to_owned(), error.to_string());
+        while is_awaited(&self.journal.lock()) {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.journal.lock().failure.clone().unwrap_or(error)
+    }
+
+    /// Undoes the command if the container of a `pre_start` hook fails. Its client is busy until then.
+    fn follow_hook(self: &Arc<Self>, engine: &Engine, id: &str, failure: Option<Error>) {
+        let (activity, engine, id) = (self.begin_activity(), engine.clone(), id.to_owned());
+        self.inventories.site.spawn(async move {
+            if failure.is_some() || engine.wait(&id).await.is_ok_and(|code| code != 0) {
+                let error =
+                    failure.unwrap_or_else(|| Error::conflict("a pre_start hook has failed"));
+                activity.0.fail(&error).await;
+            }
+        });
+    }
+
+    /// Adds the sidecars of a successor that an interrupted command has created, and that this one will start.
+    async fn adopt_dependents(&self, successor: &Container) {
+        let (nodes, own) = (self.inventories.site.nodes(), successor.labels());
+        let is_waiting = |known: &&ContainerSummary| {
+            let mut dependencies = known.labels().dependencies();
+            known.labels().get(labels::PROJECT) == own.get(labels::PROJECT)
+                && dependencies
+                    .any(|other| other.restarts && other.service == own.get(labels::SERVICE))
+                && [ServingState::Created, ServingState::Crashed].contains(&known.state())
+                && !self.journal.lock().has(&known.id)
+        };
+        for node in nodes.iter() {
+            for known in Vec::from_iter(node.containers().filter(is_waiting)) {
+                if let Some(engine) = &node.engine
+                    && let Ok(inspected) = engine.inspect(&known.id).await
+                    && !inspected.labels().is_command()
+                {
+                    let part = Part::of(&nodes, node.address, &inspected);
+                    self.journal.lock().created.push(Created {
+                        part,
+                        predecessor: None,
+                    });
+                }
+            }
+        }
+    }
+
+    /// Deploys a successor, or spreads a global service. Returns at its end, or when it is detached.
+    async fn deploy(self: &Arc<Self>, engine: &Engine, container: &Container) -> Result<()> {
+        let (inventories, key) = (&self.inventories, container.key());
+        let service = container.labels().get(labels::SERVICE);
+        let (since, has_sidecars) = {
+            let mut journal = self.journal.lock();
+            journal
+                .deploys
+                .insert(key.to_owned(), (service.to_owned(), Progress::Awaited));
+            let has_sidecars = journal.sidecars_of(service).next().is_some();
+            (
+                *journal.first_deploy.get_or_insert_with(Instant::now),
+                has_sidecars,
+            )
+        };
+        let waits_for_sidecars = has_sidecars
+            && container.place() == Place::Next
+            && start_early(inventories, engine, container).await;
+        let (sender, receiver) = oneshot::channel();
+        let task = Box::pin(Arc::clone(self).run_deploy(
+            engine.clone(),
+            container.clone(),
+            waits_for_sidecars,
+        ));
+        inventories
+            .site
+            .spawn(async move { drop(sender.send(task.await)) });
+        let mut result = pin!(async {
+            receiver
+                .await
+                .unwrap_or_else(|_| Err(Error::unavailable("the agent is stopping")))
+        });
+        loop {
+            let is_due = waits_for_sidecars || since.elapsed() >= PATIENCE;
+            let is_in_the_way = || {
+                self.journal
+                    .lock()
+                    .is_in_the_way(&inventories.site.nodes(), container.labels())
+            };
+            if is_due
+                && is_in_the_way()
+                && (waits_for_sidecars || start_early(inventories, engine, container).await)
+                && let Some((_, progress)) = self.journal.lock().deploys.get_mut(key)
+            {
+                *progress = Progress::Detached;
+                return Ok(());
+            }
+            if let Ok(result) = timeout(POLL_INTERVAL, &mut result).await {
+                return result;
+            }
+        }
+    }
+
+    async fn run_deploy(
+        self: Arc<Self>,
+        engine: Engine,
+        container: Container,
+        waits_for_sidecars: bool,
+    ) -> Result<()> {
+        let result = match container.place() {
+            Place::Next => {
+                let precondition = async {
+                    match waits_for_sidecars {
+                        true => self.wait_for_sidecars(&engine, &container).await,
+                        false => Ok(()),
+                    }
+                };
+                groups::deploy(
+                    Arc::clone(&self.inventories),
+                    engine.node,
+                    container.clone(),
+                    precondition,
+                )
+                .await
+            }
+            _ => global::spread(&engine, container.id()).await,
+        };
+        let mut journal = self.journal.lock();
+        if let Some((service, progress)) = journal.deploys.remove(container.key())
+            && let Err(error) = &result
+        {
+            // A request that waits can repeat the deploy. Other errors than a rollback can come from a later command.
+            let is_certain = error.fault == Fault::RolledBack;
+            journal
+                .failed
+                .extend((!error.is_unavailable()).then_some(service));
+            if is_certain || (progress == Progress::Detached && journal.has_client()) {
+                journal.note_failure(error);
+            }
+        }
+        drop(journal);
+        result
+    }
+
+    /// Waits until the new sidecars of a running successor are ready, because it is not complete without them.
+    async fn wait_for_sidecars(&self, engine: &Engine, successor: &Container) -> Verdict {
+        let (service, site) = (
+            successor.labels().get(labels::SERVICE),
+            &self.inventories.site,
+        );
+        let all = Vec::from_iter(self.journal.lock().sidecars_of(service).cloned());
+        let mut verdict = Ok(());
+        for sidecar in &all {
+            verdict = self
+                .wait_for_sidecar(sidecar)
+                .await
+                .map_err(|cause| sidecars::blame(&sidecar.replica, &cause));
+            if verdict.is_err() {
+                break;
+            }
+        }
+        // A sidecar can fail with its owner. The launch then finds that cause.
+        let has_defect = async || {
+            engine
+                .inspect(successor.id())
+                .await
+                .is_ok_and(|own| Defect::of(&own, false).is_some())
+        };
+        let is_next = site
+            .nodes()
+            .container(successor.id())
+            .is_some_and(|(_, known)| known.place() == Place::Next);
+        match verdict.is_err() && is_next && !has_defect().await {
+            true => verdict,
+            false => Ok(()),
+        }
+    }
+
+    async fn wait_for_sidecar(&self, sidecar: &Part) -> Verdict {
+        let (site, key) = (&self.inventories.site, sidecar.key());
+        loop {
+            {
+                let journal = self.journal.lock();
+                if let Some(error) = journal.refused.get(key) {
+                    return Err(format!("could not start: {error}"));
+                } else if journal.started.contains(key) {
+                    break;
+                } else if journal.failure.is_some() {
+                    return Err("was not started".to_owned());
+                } else if !journal.has_client() {
+                    return Ok(());
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        // One that has not run before can be a job that only prepares the namespaces.
+        let needs_verdict = {
+            let mut journal = self.journal.lock();
+            journal.stopped.contains_key(&sidecar.replica)
+                && journal.verified.insert(key.to_owned())
+        };
+        match site.nodes().engine(sidecar.node).filter(|_| needs_verdict) {
+            Some(engine) => readiness::wait_until_ready(engine, &sidecar.id)
+                .await
+                .unwrap_or(Ok(())),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits for the detached deploys if the client will request no further start.
+    async fn wait_if_last(&self) -> Result<()> {
+        loop {
+            {
+                let journal = self.journal.lock();
+                let mut deploys = journal.deploys.values();
+                if let Some(failure) = journal.failure.clone() {
+                    return Err(failure);
+                } else if deploys.all(|(_, progress)| *progress == Progress::Awaited)
+                    || !journal.waiting(&self.inventories.site.nodes()).is_empty()
+                {
+                    return Ok(());
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}

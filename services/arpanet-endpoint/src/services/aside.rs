@@ -1,0 +1,173 @@
+//! Keeps containers of this node that Compose has removed, so that they can return if its command fails.
+//!
+//! A container that is *set aside* has the suffix [`ASIDE_SUFFIX`]. Neither lists nor inventories have it, so it counts as removed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{Services, spares, successor};
+use crate::docker::Container;
+use crate::docker::labels::{self, ASIDE_SUFFIX};
+use crate::error::{Fault, Optional, Result};
+use crate::model::{AnyContainer, ServiceId, means, temporary_name};
+use crate::transport::requests::Refresh;
+use crate::transport::{RemovalOptions, Selection, peer_requests};
+
+/// The time after which a container is removed, unless its entry node has done that. A migration can delay a command for long.
+pub(crate) const MAX_AGE: Duration = Duration::from_secs(60 * 60);
+/// The same for a sidecar that runs without its owner.
+const ORPHAN_TIME: Duration = Duration::from_secs(60);
+
+peer_requests! {
+    /// Sets a container aside, in place of an earlier one of its `replica`. It keeps running if it does.
+    POST "aside/put" since KEEPERS: SetAside(container: String, replica: String) -> ();
+    /// Gives a container that is set aside the name of its `replica` again.
+    POST "aside/return" since KEEPERS: Reinstate(container: String, replica: String) -> ();
+    /// Creates a sidecar again for another `owner`, and returns its new id.
+    POST "aside/rejoin" since KEEPERS: Rejoin(container: String, owner: String) -> String;
+}
+
+/// The inspections of the containers that are set aside, and since when this process knows them, by their ids.
+#[derive(Debug, Default)]
+pub(super) struct Registry(Mutex<BTreeMap<String, (Container, Instant)>>);
+
+impl Registry {
+    fn add(&self, container: Container) {
+        self.0
+            .lock()
+            .insert(container.id().to_owned(), (container, Instant::now()));
+    }
+
+    /// Whether one of them has this id or key.
+    pub(super) fn has(&self, reference: &str) -> bool {
+        self.0
+            .lock()
+            .values()
+            .any(|(own, _)| [own.id(), own.key()].contains(&reference))
+    }
+}
+
+/// Handles [`SetAside`].
+pub(crate) async fn set_aside(services: Arc<Services>, request: SetAside) -> Result<()> {
+    let (engine, inventories) = (&services.site.local, &services.inventories);
+    let container = engine.inspect(&request.container).await?;
+    let (id, name) = (container.id(), format!("{}{ASIDE_SUFFIX}", request.replica));
+    if container.name() == name {
+        return Ok(());
+    }
+    if inventories.claims.has_spare(container.key()) {
+        spares::give_up(inventories, container.key()).await?;
+    }
+    // After a power cut, it must not write to the volumes of its successor.
+    if container.settings().outlasts_stop() {
+        engine.set_restart_policy(id, None).await?;
+    }
+    // An inventory that has not noticed its stop yet would report it as vanished.
+    if !container.data().is_empty() {
+        inventories
+            .refresh_on_request(Refresh {
+                container: vec![id.to_owned()],
+                stopped: true,
+                skip_volumes: true,
+            })
+            .await?;
+    }
+    if engine.rename(id, &name).await.is_err() {
+        engine
+            .remove_in_engine(&name, RemovalOptions::FORCED)
+            .await?;
+        engine.rename(id, &name).await?;
+    }
+    services.aside.add(container.clone());
+    inventories.note_removal(id);
+    inventories.publish_removal(id).await
+}
+
+/// Handles [`Reinstate`].
+pub(crate) async fn reinstate(
+    services: Arc<Services>,
+    Reinstate { container, replica }: Reinstate,
+) -> Result<()> {
+    services.site.local.rename(&container, &replica).await?;
+    let refresh = Refresh {
+        container: vec![container.clone()],
+        stopped: true,
+        skip_volumes: true,
+    };
+    let refreshed = services.inventories.refresh_on_request(refresh).await;
+    services.aside.0.lock().remove(&container);
+    refreshed
+}
+
+/// Handles [`Rejoin`]. An engine cannot give an existing container other namespaces.
+pub(crate) async fn rejoin(
+    services: Arc<Services>,
+    Rejoin {
+        container: id,
+        owner,
+    }: Rejoin,
+) -> Result<String> {
+    let (site, engine) = (&services.site, &services.site.local);
+    engine.stop(&id).await?;
+    let earlier = engine.inspect(&id).await?;
+    spares::give_up(&services.inventories, earlier.key()).await?;
+    let temporary = temporary_name(&id, earlier.name());
+    let new = successor::recreate(site, &earlier, &temporary, Some(&owner)).await?;
+    engine.remove_in_engine(&id, RemovalOptions::PLAIN).await?;
+    engine.rename(&new, earlier.name()).await?;
+    services
+        .inventories
+        .refresh_containers(&[&id, &new])
+        .await?;
+    Ok(new)
+}
+
+/// Finds the containers that an earlier process has set aside.
+pub(super) async fn resume(services: &Services) -> Result<()> {
+    let (engine, filter) = (&services.site.local, [labels::PROJECT.to_owned()]);
+    for listed in engine.containers(Selection::Labels(&filter)).await? {
+        if listed.labels().mark_aside(listed.name()) {
+            services.aside.add(engine.inspect(listed.id()).await?);
+        }
+    }
+    Ok(())
+}
+
+/// Removes the containers that cannot return: their time is over, their service is gone, or they run for an owner that does not.
+pub(crate) async fn remove_obsolete(services: &Services) {
+    let (engine, nodes) = (&services.site.local, services.site.nodes());
+    let is_obsolete = |(own, since): &&(Container, Instant)| {
+        let service = ServiceId::declared(own.labels());
+        let has_owner = |owner: &str| {
+            nodes
+                .containers()
+                .any(|known| known.is_running && means(owner, known))
+        };
+        since.elapsed() >= MAX_AGE
+            || !nodes.containers().any(|known| known.service() == service)
+            || (own.is_running()
+                && since.elapsed() >= ORPHAN_TIME
+                && !own.settings().owner().is_some_and(has_owner))
+    };
+    let obsolete = Vec::from_iter(
+        services
+            .aside
+            .0
+            .lock()
+            .values()
+            .filter(is_obsolete)
+            .map(|(own, _)| own.id().to_owned()),
+    );
+    for id in obsolete {
+        if (engine.remove_in_engine(&id, RemovalOptions::FORCED).await)
+            .unless(Fault::NotFound)
+            .is_ok()
+        {
+            services.aside.0.lock().remove(&id);
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Moves a container and its sidecars as one replica, although each is replaced within its own service.
+//!
+//! The launch of the owner's successor starts its sidecars, and fails with them. The launch of a sidecar lasts until the owner has won or
+//! lost. Both follow from names and labels, so any node can continue them.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use super::driver::Driver;
+use super::launch::Verdict;
+use super::{members, readiness};
+use crate::docker::Container;
+use crate::error::{Error, Result};
+use crate::inventory::Inventories;
+use crate::model::{AnyContainer, ContainerSummary, Member, Place, means};
+use crate::services::start::Inspected;
+use crate::transport::{Engine, Node, RETRY_INTERVAL, Selection};
+
+/// Same as [`Driver::take_over`], also for the sidecars that were created with the successor.
+pub(crate) async fn take_over(
+    inventories: &Inventories,
+    driver: Driver<'_>,
+    engine: &Engine,
+    id: &str,
+) -> Result<()> {
+    let (owner, mut services) = (
+        engine.inspect(id).await.unwrap_or_default(),
+        BTreeSet::new(),
+    );
+    for key in Vec::from_iter(owner.labels().sidecars()) {
+        let listed = engine.containers(Selection::Key(key)).await?.pop();
+        let sidecar =
+            listed.ok_or_else(|| Error::conflict("one of its new sidecars was removed"))?;
+        members::rename(engine, &Member::live(engine.node, &sidecar), Place::Next).await?;
+        services.insert(sidecar.unit());
+    }
+    let sidecars = services
+        .into_iter()
+        .map(|service| async { Driver::lock(inventories, service).await?.settle().await });
+    let (result, _) = tokio::join!(
+        Box::pin(driver.take_over(engine, id)),
+        join_all(Vec::from_iter(sidecars))
+    );
+    result
+}
+
+/// Starts the sidecars that have arrived with a running successor. With `needs_verdict`, also waits until they are ready.
+pub(super) async fn launch_all(
+    inventories: &Inventories,
+    engine: &Engine,
+    owner: &Container,
+    needs_verdict: bool,
+) -> Result<Verdict> {
+    let mut started = Vec::new();
+    for key in Vec::from_iter(owner.labels().sidecars()) {
+        let listed = engine.containers(Selection::Key(key)).await?.pop();
+        let Some(listed) = listed.filter(|own| !own.place().is_retired()) else {
+            return Ok(Err("has lost a sidecar".to_owned()));
+        };
+        let inspected = engine.inspect(listed.id()).await?;
+        if let Err(error) = Inspected::new(inventories, engine, &inspected)
+            .try_start(&[])
+            .await?
+        {
+            return Ok(Err(blame(
+                listed.replica(),
+                &format!("could not start: {error}"),
+            )));
+        }
+        started.extend(needs_verdict.then_some(listed));
+    }
+    for sidecar in &started {
+        if let Err(cause) = readiness::wait_until_ready(engine, sidecar.id()).await? {
+            return Ok(Err(blame(sidecar.replica(), &cause)));
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// Turns the end of a sentence about a sidecar into one about its owner.
+pub(crate) fn blame(sidecar: &str, cause: &str) -> String {
+    // The log of the owner follows.
+    let cause = cause.replace(
+        readiness::LOG_HEADING,
+        "The last lines of the sidecar's log:",
+    );
+    format!("has the sidecar {sidecar}, which {cause}")
+}
+
+/// Waits until a sidecar can start in the namespaces of its `owner`. If both are `arriving`, waits until the owner's predecessor is gone.
+pub(super) async fn wait_for_owner(
+    inventories: &Inventories,
+    engine: &Engine,
+    owner: &str,
+    is_arriving: bool,
+) -> Verdict {
+    loop {
+        let (nodes, removals) = (inventories.site.nodes(), inventories.removals());
+        let mut neighbours = nodes
+            .get(engine.node)
+            .into_iter()
+            .flat_map(Node::containers);
+        let Some(known) = neighbours.find(|known| means(owner, *known)) else {
+            // The inventory lacks an owner that no endpoint has created.
+            return match engine.lacks(owner).await {
+                true => Err("has lost its owner".to_owned()),
+                false => Ok(()),
+            };
+        };
+        let is_rival = |other: &ContainerSummary| {
+            other.replica() == known.replica() && other.id != known.id && !removals.covers(other)
+        };
+        match known.place() {
+            Place::Failed => return Err("has an owner that was rolled back".to_owned()),
+            Place::Current if !is_arriving || !nodes.containers().any(is_rival) => return Ok(()),
+            Place::Next if !is_arriving && known.is_running => return Ok(()),
+            _ => sleep(RETRY_INTERVAL).await,
+        }
+    }
+}

@@ -98,7 +98,7 @@ fn a_sidecar_is_deployed_moved_and_failed_over_with_its_owner() {
     };
     assert_contains(
         &lab.arpanet2("node1", &format!("move shop-web-1 --to {target}")),
-        &["together with shop-web-1"],
+        &["shop-front-1"],
     );
     assert_eq!(
         ["web", "front"].map(|name| project.containers_on(target, name).len()),

@@ -72,7 +72,8 @@ pub const INGRESS_PREFER: &str = "arpanet.ingress.prefer";
 pub const NODE: &str = "arpanet.node";
 /// The node on which the cluster endpoint opens the container's published ports, instead of the home node of its project.
 pub const HOME: &str = "arpanet.home";
-/// Whether a container of the cluster endpoint gets the Docker socket of the `cluster`, or that of its `engine`.
+/// Whether a container of the cluster endpoint gets the Docker socket of the `cluster`, that of its `engine`, or a restricted one:
+/// `read-only` or `logs`.
 pub const SOCKET: &str = "arpanet.socket";
 /// Whether the container's anonymous volumes can be lost, as for a cache: `true` or `false`.
 pub const DISPOSABLE: &str = "arpanet.disposable";

@@ -196,7 +196,7 @@ fn routes() {
     wait_for("the end of the agent", is_running, |is_running| !is_running);
 }
 
-/// The socket of an endpoint has the same routes as its port for other endpoints. A route exists also if it rejects the request.
+/// A route exists also if it rejects the request.
 #[arpanet_live::needs(docker)]
 #[test]
 fn routes_between_endpoints() {
@@ -204,8 +204,13 @@ fn routes_between_endpoints() {
     lab.create_cluster();
     let is_missing = |route: &&str| {
         // Without a name, the engine would respond like the endpoint for an unknown route.
-        let line = format!("{route}?container=missing&name=missing");
-        request_at(&lab, ENDPOINT, &line).contains("page not found")
+        let request = route.replace(' ', " https://10.254.0.1:2377");
+        let tls = "cd /var/lib/arpanet2/docker-client; curl -sSm 60 --cacert ca.pem --cert cert.pem --key key.pem";
+        lab.shell(
+            "node1",
+            &format!("{tls} -X {request}'?container=missing&name=missing'"),
+        )
+        .contains("page not found")
     };
     let unknown = [
         "PUT /arpanet2/data",

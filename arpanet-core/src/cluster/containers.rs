@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use super::ipam::LOGICAL_TIME_LABEL;
 use super::networks::requested_net;
+use super::node_choice::check_socket;
 use super::node_view::NodeView;
 use super::reconcile::{ReconcileReport, is_made_from};
 use super::{Cluster, NodeInner};
@@ -36,6 +37,7 @@ impl Cluster {
         }
         self.check_constraint(spec).await?;
         self.check_volumes(spec)?;
+        check_socket(spec)?;
         let mut pending = PendingContainer::begin(node, spec.name.as_ref())?;
         let name = pending.name.clone();
         let bindings = node.bind_requested(&spec.nets)?;

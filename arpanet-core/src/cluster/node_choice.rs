@@ -51,3 +51,21 @@ impl Cluster {
         Ok(())
     }
 }
+
+/// Fails if the container requests a restricted socket. Without the cluster endpoint, it would get the engine's own one.
+pub(super) fn check_socket(spec: &ContainerSpec) -> Result<()> {
+    let value = spec
+        .labels
+        .get(label::SOCKET)
+        .map(|value| value.to_lowercase())
+        .unwrap_or_default();
+    if !value.contains("only") && !value.contains("logs") {
+        return Ok(());
+    }
+    let message = format!(
+        "this call cannot restrict the Docker socket, as {}={value} requests",
+        label::SOCKET
+    );
+    Err(Error::new(ErrorKind::InvalidInput, message)
+        .with_hint("use `docker --context arpanet2 run` or `apply`"))
+}

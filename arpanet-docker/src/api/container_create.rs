@@ -17,7 +17,7 @@ const WEAVE_VARIABLE_PREFIX: &str = "WEAVE_CIDR=";
 pub(super) type CreateRequest = Map<String, Value>;
 
 pub(super) fn parse(body: &[u8]) -> Option<CreateRequest> {
-    serde_json::from_slice(body).ok()
+    arpanet_util::go_json::parse(body).ok()
 }
 
 /// Returns the user-defined network that the container will join.
@@ -66,8 +66,8 @@ pub(super) fn with_dns(
 
 /// Whether an exec request is detached, so that its connection is not upgraded.
 pub(super) fn is_detached_exec(body: &[u8]) -> bool {
-    let body: Option<Map<String, Value>> = serde_json::from_slice(body).ok();
-    body.is_some_and(|body| get_field(&body, "Detach").and_then(Value::as_bool) == Some(true))
+    parse(body)
+        .is_some_and(|body| get_field(&body, "Detach").and_then(Value::as_bool) == Some(true))
 }
 
 /// Returns the name servers that the container can reach.

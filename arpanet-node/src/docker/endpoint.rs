@@ -7,7 +7,7 @@ use std::time::Duration;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
 use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Error, ErrorKind, Result};
-use arpanet_endpoint::{Endpoint, EndpointConfig, EndpointOptions};
+use arpanet_endpoint::{Access, Endpoint, EndpointConfig, EndpointOptions};
 use arpanet_macros::async_impl;
 use tokio::net::UnixListener;
 use tokio::sync::{Mutex, watch};
@@ -46,13 +46,19 @@ struct RunningEndpoint {
 
 impl EndpointSubsystem {
     pub(crate) fn new(
-        config: EndpointConfig,
+        mut config: EndpointConfig,
         host_socket: PathBuf,
         is_hidden: watch::Receiver<bool>,
         port: TlsPort,
         dns: Arc<ClusterDns>,
         descriptors: DescriptorStore,
     ) -> Self {
+        for access in Access::RESTRICTED {
+            let path = config
+                .socket
+                .with_file_name(format!("{access}/docker.sock"));
+            config.restricted_sockets.insert(*access, path);
+        }
         let mut options = EndpointOptions::default();
         options.is_hidden = Some(is_hidden);
         Self {
@@ -65,6 +71,18 @@ impl EndpointSubsystem {
             running: Mutex::default(),
             threads: Mutex::default(),
         }
+    }
+
+    fn sockets(&self) -> impl Iterator<Item = (Access, &PathBuf)> + Send {
+        let restricted = self.config.restricted_sockets.iter();
+        [
+            (Access::Host, &self.host_socket),
+            (Access::Container, &self.config.socket),
+        ]
+        .into_iter()
+        .chain(Vec::from_iter(
+            restricted.map(|(access, path)| (*access, path)),
+        ))
     }
 
     /// Returns `None` while the node is not running.
@@ -110,21 +128,28 @@ impl Subsystem for EndpointSubsystem {
             Ok((endpoint, tasks))
         };
         let (endpoint, mut tasks) = self.threads.lock().await.run(start).await?;
-        let mounted = &self.config.socket;
-        create_private_directory(mounted)
-            .map_err(file_error("create the directory of", mounted))?;
         let mut held = Vec::new();
-        for (name, path) in [
-            ("docker-endpoint", &self.host_socket),
-            ("docker-endpoint-containers", mounted),
-        ] {
-            let listening = listen(&self.descriptors, name, path);
+        for (access, path) in self.sockets() {
+            let name = match access {
+                Access::Host => "docker-endpoint".to_owned(),
+                Access::Container => "docker-endpoint-containers".to_owned(),
+                _ => format!("docker-endpoint-{access}"),
+            };
+            if access != Access::Host {
+                create_private_directory(path)
+                    .map_err(file_error("create the directory of", path))?;
+            }
+            let listening = listen(&self.descriptors, &name, path);
             let (socket, descriptor) = listening.map_err(file_error("create the socket", path))?;
-            tasks.spawn_boxed(accept(socket, Arc::clone(&endpoint)));
+            tasks.spawn_boxed(accept(socket, Arc::clone(&endpoint), access));
             held.push(descriptor);
+            if access != Access::Host {
+                tasks.spawn_boxed(follow_permissions(
+                    self.config.engine_socket.clone(),
+                    path.clone(),
+                ));
+            }
         }
-        let engine_socket = self.config.engine_socket.clone();
-        tasks.spawn_boxed(follow_permissions(engine_socket, mounted.clone()));
         let (mut removed, dns) = (endpoint.removed_containers(), Arc::clone(&self.dns));
         tasks.spawn_boxed(async move {
             while removed.changed().await.is_ok() {
@@ -147,15 +172,18 @@ impl Subsystem for EndpointSubsystem {
         running.endpoint.stop().await;
         match self.descriptors.is_kept() {
             true => Ok(()),
-            false => remove_file(&self.config.socket).and(remove_file(&self.host_socket)),
+            false => self
+                .sockets()
+                .map(|(_, path)| remove_file(path))
+                .fold(Ok(()), Result::and),
         }
     }
 }
 
-async fn accept(socket: UnixListener, endpoint: Arc<Endpoint>) {
+async fn accept(socket: UnixListener, endpoint: Arc<Endpoint>, access: Access) {
     loop {
         match socket.accept().await {
-            Ok((stream, _)) => endpoint.serve(stream),
+            Ok((stream, _)) => endpoint.serve_with(stream, access),
             Err(_) => sleep(ACCEPT_RETRY_INTERVAL).await,
         }
     }

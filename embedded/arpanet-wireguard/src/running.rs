@@ -79,6 +79,25 @@ impl RunningWireGuard {
         }
     }
 
+    /// A tunnel has one peer for each key. A second node with that key would replace the addresses and the endpoint of the first.
+    fn check_key_is_free(&self, node: NodeAddr, key: PublicKey) -> Result<()> {
+        let local = self.membership.local_node.node;
+        let is_own = TunnelAnnouncement::decode(local, &self.announcement)?.key == key;
+        let mut peers = self.peers.all().into_iter();
+        let holder = peers
+            .find_map(|(other, (peer, _))| (other != node && peer.key == key).then_some(other));
+        match holder.or(is_own.then_some(local)) {
+            None => Ok(()),
+            Some(holder) => {
+                let message = format!("node {node} announces the WireGuard key of node {holder}");
+                let hint = format!(
+                    "if one host is a copy of the other, reset it; otherwise, run arpanet2 forget {node}"
+                );
+                Err(Error::new(ErrorKind::Conflict, message).with_hint(hint))
+            }
+        }
+    }
+
     /// Removes peers that only a previous process configured. The kernel's WireGuard and a saved tunnel keep them.
     async fn remove_stale_peers(&self) {
         if Instant::now() < self.stale_peer_deadline
@@ -126,6 +145,7 @@ impl RunningTransport for RunningWireGuard {
         let key = announced.key;
         let endpoint = spec.endpoint.map(|node| announced.tunnel_endpoint(node));
         let _guard = self.peer_changes.lock().await;
+        self.check_key_is_free(spec.node, key)?;
         let addresses: BTreeSet<Ipv4Addr> =
             self.router.set_peer(spec.node, &spec.allowed_ips).await?;
         let previous = self.peers.get(spec.node);

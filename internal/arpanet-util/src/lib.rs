@@ -4,6 +4,7 @@
 pub mod boot;
 pub mod dual_stack;
 pub mod file;
+pub mod go_json;
 #[cfg(feature = "http")]
 pub mod http;
 pub mod input;

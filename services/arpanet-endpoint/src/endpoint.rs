@@ -19,15 +19,16 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use crate::api::{self, DockerApi};
+use crate::decisions::access::{Grant, decide};
 use crate::deployments::ServiceApi;
 use crate::images::ImageCatalog;
 use crate::inventory::{Inventories, applications};
+use crate::model::Access;
 use crate::peers;
 use crate::services::Services;
 use crate::services::relocation::moves;
 use crate::transport::{
-    EndpointConfig, Engine, EngineHost, LocalHost, PEER_PREFIX, Parameters, Request, Route, Site,
-    response,
+    EndpointConfig, Engine, EngineHost, LocalHost, Parameters, Request, Route, Site, response,
 };
 use crate::volumes::backup::{self, VolumeExport};
 
@@ -43,7 +44,7 @@ pub struct EndpointOptions {
 
 /// The Docker API of a whole cluster, on one of its nodes. Dropping it ends all its tasks and connections.
 ///
-/// Every client is root on all hosts of the cluster, so the caller must authenticate them.
+/// Unless its [`Access`] is restricted, a client is root on all hosts of the cluster. So the caller must authenticate them.
 #[derive(Debug)]
 pub struct Endpoint {
     api: Arc<DockerApi>,
@@ -109,7 +110,7 @@ impl Endpoint {
         let shared = Arc::clone(&api);
         site.spawn(async move {
             while let Some(stream) = connections.recv().await {
-                serve(&shared, stream);
+                serve(&shared, stream, Access::Node);
             }
         });
         Ok(Self {
@@ -119,9 +120,14 @@ impl Endpoint {
         })
     }
 
-    /// Serves a client or another endpoint in a new task, until the connection ends.
+    /// Serves another endpoint, or a client with the same rights, in a new task, until the connection ends.
     pub fn serve(&self, stream: impl CallStream) {
-        serve(&self.api, stream);
+        self.serve_with(stream, Access::Node);
+    }
+
+    /// Same as [`serve`](Self::serve), for a client with these rights. Its other requests get the status 403.
+    pub fn serve_with(&self, stream: impl CallStream, access: Access) {
+        serve(&self.api, stream, access);
     }
 
     /// Returns the service API. Its calls fail as [`Unavailable`](arpanet_core::ErrorKind::Unavailable) after this endpoint has stopped.
@@ -141,6 +147,7 @@ impl Endpoint {
     pub async fn create_container(&self, name: &str, body: Value) -> Result<Value> {
         let mut parameters = Parameters::default();
         parameters.query.set("name", name);
+        let body = Request::post("").json(&body).take_json().await?;
         let creation = api::create(Arc::clone(&self.api), parameters, body, false);
         Ok(self.api.services.site.complete(creation).await?)
     }
@@ -217,15 +224,20 @@ impl Endpoint {
     }
 }
 
-fn serve(api: &Arc<DockerApi>, stream: impl CallStream) {
+fn serve(api: &Arc<DockerApi>, stream: impl CallStream, access: Access) {
     let shared = Arc::clone(api);
     let service = service_fn(move |request| {
         let (api, request) = (Arc::clone(&shared), Request::from_client(request));
         async move {
-            let is_for_peer = request.path.starts_with(PEER_PREFIX);
-            let result = match is_for_peer {
-                true => peers::route(&api.services, request).boxed().await,
-                false => api::route(&api, request).boxed().await,
+            let grant = decide(access, &request);
+            let is_for_peer = grant == Ok(Grant::Peer);
+            let result = match grant {
+                Ok(Grant::Peer) => peers::route(&api.services, request).boxed().await,
+                Ok(Grant::Docker) => api::route(&api, request).boxed().await,
+                Ok(Grant::Restricted(view)) => {
+                    api::restricted::route(&api, request, view).boxed().await
+                }
+                Err(refusal) => Err(refusal),
             };
             let response = result.unwrap_or_else(|error| response::failure(&error, is_for_peer));
             Ok::<_, Infallible>(response)

@@ -23,9 +23,16 @@ mod volumes;
 pub use self::decisions::moves::example::ExampleCluster;
 pub use self::decisions::placement;
 pub use self::endpoint::{Endpoint, EndpointOptions};
-#[cfg(any(test, fuzzing))]
-pub use self::images::fuzzing;
 pub use self::inventory::applications::observe_applications;
 pub use self::keepers::remove_keepers;
+pub use self::model::Access;
 pub use self::transport::{EndpointConfig, EngineHost};
 pub use self::volumes::backup::VolumeExport;
+
+/// The entry points of the fuzz targets.
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing {
+    pub use crate::files::fuzzing::file_bundles;
+    pub use crate::images::fuzzing::image_archives;
+    pub use crate::volumes::content::fuzzing::volume_archives;
+}

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use serde_json::json;
 
 use crate::api::images::push;
+use crate::decisions::access::PUSH_PATH;
 use crate::error::{Error, Result};
-use crate::files::copies::{self, CopyFiles, ReadFiles};
+use crate::files::copies::{self, CopyFiles};
+use crate::files::originals::{self, ReadFiles};
 use crate::files::paths::{self, HasPath};
 use crate::files::uploads::{self, StoreUpload};
 use crate::images::{
@@ -64,7 +66,7 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
     let catalog = Arc::clone(images);
     match (request.method.as_str(), request.path.as_str()) {
         ("POST", TUNNEL_PATH) => return proxy::tunnel(site, request).await,
-        ("POST", push::PATH) => return push::push(images, request).await,
+        ("POST", PUSH_PATH) => return push::push(images, request).await,
         _ => {}
     }
     dispatch! { request;
@@ -86,7 +88,7 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
         PullImage(pull) => registry::pull_for(images, pull).await?,
 
         HasPath(HasPath { path }) => paths::is_present(site, &path).await,
-        ReadFiles(ReadFiles { wanted }) => copies::read_original(site, wanted).await?,
+        ReadFiles(ReadFiles { wanted }) => originals::read(&services.copies, wanted).await?,
         CopyFiles(copy) => copies::update_on_request(&services.copies, copy).await?,
         StoreUpload(StoreUpload { container, upload }) => uploads::add(site, &container, upload).await?,
         ExportVolume(ExportVolume { name }) => backup::send_archive(site, name).await?,

@@ -141,7 +141,11 @@ fn the_socket_in_a_container_has_the_group_of_the_engine() {
     let member =
         format!("setpriv --reuid 1000 --regid 1000 --groups 4321 {DOCKER} --config /nonexistent");
     cluster.sh("node2", &format!("{member} -H unix:///run/docker.sock ps"));
-    for socket in ["docker.sock", "containers/docker.sock"] {
+    for socket in [
+        "docker.sock",
+        "containers/docker.sock",
+        "containers/read-only/docker.sock",
+    ] {
         let list = format!("{member} -H unix:///run/arpanet2/{socket} ps");
         cluster.refuses("node2", &list, &["permission denied"]);
     }

@@ -13,6 +13,7 @@ const GETTING_STARTED: &str = include_str!("../../../../docs/getting-started.md"
 const OPERATIONS: &str = include_str!("../../../../docs/operations.md");
 const RECOVERY: &str = include_str!("../../../../docs/recovery.md");
 const REMOTE: &str = include_str!("../../../../docs/guides/remote.md");
+const DEPLOY_KEY: &str = include_str!("../../../../docs/guides/deploy-key.md");
 const HTTPS: &str = include_str!("../../../../docs/guides/https.md");
 
 /// The container and the volume that the procedures name.
@@ -340,4 +341,104 @@ fn a_laptop_deploys_a_site_with_https_that_survives_a_host() {
         "mkdir /run/of-the-laptop; ! docker --context prod compose -f files.yaml up -d",
     );
     assert_contains(&output, &["a client on another computer sends no files"]);
+}
+
+/// Pushes two tags that serve and one that exits, and starts sshd with the programs of the test.
+const RELEASES: &str = r#"
+echo "{version: 0.1, storage: {inmemory: {}}, http: {addr: '127.0.0.1:5000'}}" >registry.yml
+setsid -f docker-registry serve registry.yml </dev/null >/dev/null 2>&1
+curl -s --retry 30 --retry-delay 1 --retry-connrefused http://127.0.0.1:5000/v2/
+for release in '1.0 exec httpd -f' '1.1 exec httpd -f -v' 'broken exit 1'; do
+    image=127.0.0.1:5000/shop:${release%% *}
+    printf 'FROM arpanet2-lab\nSTOPSIGNAL SIGKILL\nCMD %s' "${release#* }" | docker build -qt $image -
+    docker push $image
+    docker rmi $image
+done
+ssh-keygen -q -t ed25519 -N '' -f host-key
+mkdir -p /run/sshd
+/usr/sbin/sshd -f /dev/null -h $PWD/host-key -o AuthorizedKeysFile=$PWD/authorized_keys -o StrictModes=no -o UsePAM=no \
+    -o "SetEnv=PATH=$PATH DOCKER_CONFIG=$DOCKER_CONFIG" -o Subsystem='sftp internal-sftp'
+"#;
+
+#[arpanet_live::needs(docker, current-docker, clients)]
+#[test]
+fn a_deploy_key_can_only_choose_a_tag() {
+    let reader = Reader::new();
+    reader.follow(GETTING_STARTED, "create");
+    wait_for_all_engines(&reader.0.lab);
+    reader.run("node1", RELEASES);
+    // The hosts of a lab share these directories with the machine.
+    let directory = reader.0.path("").display().to_string();
+    let page = (DEPLOY_KEY
+        .replace("registry.example", "127.0.0.1:5000")
+        .replace("/srv/shop", &directory))
+    .replace("/usr/local/bin/", &directory)
+    .replace("/root/.ssh/", &directory);
+    reader.write("compose.yaml", block(&page, "yaml"));
+    reader.write("deploy-shop", block(&page, "sh script"));
+    reader.follow(&page, "key");
+    reader.run("laptop", r"printf 'StrictHostKeyChecking no\nUserKnownHostsFile /dev/null\nLogLevel ERROR\n' >/etc/ssh/ssh_config");
+    let deploy = |tag: &str| {
+        reader.write("tag", tag);
+        reader.0.try_run(
+            "node4",
+            &format!("TAG=$(cat tag); {}", block(&page, "sh job")),
+        )
+    };
+    let state = || {
+        reader.run(
+            "node1",
+            "cat .env; docker --context arpanet2 ps --format '{{.Image}}' | uniq",
+        )
+    };
+    for tag in ["1.0", "1.1\r\n"] {
+        let output = deploy(tag);
+        assert!(output.is_success(), "{output:?}");
+    }
+    let expected = "TAG=1.1\n127.0.0.1:5000/shop:1.1";
+    assert_eq!(state(), expected);
+
+    let long = "1".repeat(129);
+    for tag in [
+        "1.0; touch evil",
+        "$(touch evil)",
+        "`touch evil`",
+        "1.0\nCOMPOSE_FILE=evil",
+        "1.0/e touch evil",
+        "1.0@sha256:0",
+        "--help",
+        "*",
+        "",
+        &long,
+    ] {
+        let output = deploy(tag);
+        assert_eq!(
+            (output.code, output.err.contains("is no image tag")),
+            (Some(2), true),
+            "{tag}: {output:?}"
+        );
+    }
+    for (tag, cause) in [("missing", "missing"), ("broken", "rolled back")] {
+        let output = deploy(tag);
+        assert!(
+            !output.is_success() && output.err.contains(cause),
+            "{output:?}"
+        );
+    }
+    let key = "-i deploy-key";
+    for command in [
+        format!("ssh {key} root@192.168.8.120 touch $PWD/evil"),
+        format!("timeout 20 scp {key} tag root@192.168.8.120:$PWD/evil"),
+        format!("ssh {key} -W 127.0.0.1:5000 root@192.168.8.120"),
+    ] {
+        assert!(
+            !reader
+                .0
+                .try_run("node4", &format!("{command} </dev/null"))
+                .is_success(),
+            "{command}"
+        );
+    }
+    assert!(!reader.0.path("evil").exists());
+    assert_eq!(state(), expected);
 }

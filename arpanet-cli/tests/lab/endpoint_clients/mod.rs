@@ -22,6 +22,7 @@ macro_rules! test_each_compose {
     };
 }
 
+mod access;
 mod application;
 mod data;
 mod deploys;

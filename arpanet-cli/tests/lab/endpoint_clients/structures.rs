@@ -89,7 +89,7 @@ fn deploys_and_recovers(compose: Compose) -> Project {
 #[test]
 fn a_sidecar_is_deployed_moved_and_failed_over_with_its_owner() {
     let project = deploys_and_recovers(Compose::V2);
-    let (lab, page) = (&project.lab, "wget -qO- -T 2 web");
+    let (lab, page) = (&project.lab, "timeout 10 wget -qO- web");
     lab.arpanet2("node1", "failover on --grace 5s");
     let target = if project.containers_on("node3", "web").is_empty() {
         "node3"

@@ -1,4 +1,4 @@
-//! The example of docs/guides/ingress.md: two replicas of Traefik behind ingress receive the endpoint by mounting the engine's socket.
+//! The example of docs/guides/ingress.md: two replicas of Traefik behind ingress use the read-only socket.
 
 use std::collections::BTreeSet;
 
@@ -63,6 +63,14 @@ fn balances_over_three_hosts_and_follows_their_failures() {
     );
     expect_servers("up", &HOSTS, 3);
     assert_eq!(project.containers("traefik").len(), 2);
+    let socket = "docker compose exec -T traefik stat -c %i /var/run/docker.sock";
+    let inodes = HOSTS.map(|host| {
+        project.run(
+            host,
+            "stat -c %i /run/arpanet2/containers/read-only/docker.sock",
+        )
+    });
+    assert!(inodes.contains(&project.run("node1", socket)));
     assert_contains(
         &project.run("node3", "docker compose ps"),
         &["0.0.0.0:8080->80/tcp"],

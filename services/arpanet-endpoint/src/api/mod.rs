@@ -8,6 +8,7 @@ mod events;
 pub(crate) mod images;
 mod networks;
 mod prune_filters;
+pub(crate) mod restricted;
 mod system;
 mod volumes;
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use arpanet_core::replacement::Suffix;
 use arpanet_core::{ErrorKind, NodeAddr, label};
 
+use super::access::warnings::warn_about_mounts;
 use super::fit::{ASSUMED_MEMORY_BYTES, Demands, Host};
 use super::global;
 use super::occupants::{self, Creation, Occupant};
@@ -135,6 +136,7 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
     }
     clauses.extend(ports.warnings.into_iter().chain(succession.warning));
     clauses.extend(global::suggest_label(survey));
+    clauses.extend(warn_about_mounts(survey, node));
     clauses.extend(warn_about_memory(survey, &candidates, node));
     clauses.extend(suggest_group(survey, &occupant, &occupants));
     let warning = (!clauses.is_empty())

@@ -15,7 +15,7 @@ use super::occupants::Occupant;
 use super::placement::{Candidate, Constraint};
 use super::request::ContainerRequest;
 use crate::docker::{ApiVersion, Settings, labels};
-use crate::model::{AnyContainer, ContainerSummary, EngineInfo};
+use crate::model::{AnyContainer, ContainerSummary, EngineInfo, policy};
 use crate::transport::{Node, Nodes};
 use crate::volumes::Disk;
 
@@ -33,6 +33,8 @@ pub(crate) struct Demands {
     cpus: u64,
     /// The value of `--runtime`.
     runtime: String,
+    /// The name of its [restricted](crate::Access::RESTRICTED) access to the endpoint, or else empty.
+    socket: String,
     /// The version of Docker's API without which an engine would ignore one of its settings.
     min_version: Option<ApiVersion>,
     /// The version in which a client requests it.
@@ -51,6 +53,7 @@ impl Demands {
             memory: settings.memory(),
             cpus: settings.cpus(),
             runtime: settings.runtime().to_owned(),
+            socket: restricted_socket_of(settings).unwrap_or_default(),
             min_version: settings.min_version(),
             ..Self::default()
         }
@@ -64,6 +67,20 @@ impl Demands {
             ..Self::of(&request.settings)
         }
     }
+}
+
+fn restricted_socket_of(settings: &Settings) -> Option<String> {
+    policy::restricted_access(settings.labels()).map(|access| access.to_string())
+}
+
+/// Returns why a node cannot give a container its restricted access, as the end of a sentence about the node.
+pub(crate) fn lacks_socket(info: &EngineInfo, Demands { socket, .. }: &Demands) -> Option<String> {
+    (!socket.is_empty() && !info.restricted_sockets.contains_key(socket)).then(|| {
+        format!(
+            "has an earlier version of arpanet2, without {}={socket}",
+            label::SOCKET
+        )
+    })
 }
 
 /// How full a node would be with a further container. The lowest value is the best node.
@@ -215,7 +232,9 @@ impl Host {
                 Some(format!("does not have the runtime {}", demands.runtime))
             } else {
                 let lacks_cpus = (1..demands.cpus).contains(&self.cpus);
-                lacks_cpus.then(|| format!("has only {} CPUs", self.cpus))
+                lacks_cpus
+                    .then(|| format!("has only {} CPUs", self.cpus))
+                    .or_else(|| lacks_socket(info, demands))
             }
         };
         (self.candidate.obstacle.clone())

@@ -13,6 +13,7 @@
 //! | Which containers move, and where to? | [`moves`] |
 //! | What is the next step of a replacement? | [`steps`] |
 
+pub(crate) mod access;
 pub(crate) mod creation;
 pub(crate) mod fit;
 pub(crate) mod global;

@@ -29,6 +29,11 @@ impl Rewrite<'_> {
     /// Returns the settings for the engine. The stamp gets what is needed to show the client its own request.
     pub(super) fn apply(&self, mut stamp: Stamp) -> Settings {
         let (mut settings, image) = (self.survey.request.settings.clone(), &self.survey.image);
+        if let Some(access) = policy::restricted_access(self.survey.request.labels()) {
+            let info = self.survey.nodes.info(self.target);
+            stamp.original.restricted_sockets =
+                settings.restrict_sockets(info.and_then(|info| info.restricted_socket(access)));
+        }
         stamp.original.sources = self.replace_sources(&mut settings);
         stamp.files = self.files.map(CopiedFiles::to_label).unwrap_or_default();
         if let Some(bindings) = &self.bindings {
@@ -54,6 +59,14 @@ impl Rewrite<'_> {
         if image.has_label(label::MODE) && !self.survey.request.is_global() {
             settings.set_label(label::MODE, policy::REPLICATED);
         }
+        // The container would otherwise claim a restriction that it does not have.
+        if image.has_label(label::SOCKET) && !self.survey.request.labels().is_set(label::SOCKET) {
+            let default = match self.survey.request.is_global() {
+                true => policy::ENGINE_SOCKET,
+                false => policy::CLUSTER_SOCKET,
+            };
+            settings.set_label(label::SOCKET, default);
+        }
         if image.has_label(label::UNHEALTHY)
             && !self.survey.request.labels().is_set(label::UNHEALTHY)
         {
@@ -78,7 +91,7 @@ impl Rewrite<'_> {
     fn replace_sources(&self, settings: &mut Settings) -> BTreeMap<String, String> {
         let (info, own_socket) = (self.survey.nodes.info(self.target), &self.survey.socket);
         let mut sockets = vec![own_socket.as_path()];
-        if policy::keeps_engine_socket(self.survey.request.labels()) != Ok(true) {
+        if policy::socket_access(self.survey.request.labels()) != Ok(None) {
             sockets.extend(ENGINE_SOCKETS.map(Path::new));
         }
         let originals = self.files.iter().flat_map(|files| &files.originals);

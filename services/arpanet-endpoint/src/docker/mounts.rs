@@ -1,7 +1,7 @@
 //! The volumes and bind mounts of a container.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -57,6 +57,11 @@ impl Mount {
 
     pub(crate) fn is_bind(&self) -> bool {
         self.source.starts_with('/')
+    }
+
+    /// The socket of Podman has another name on its host.
+    pub(crate) fn is_docker_socket(&self) -> bool {
+        self.is_bind() && (is_docker_socket(&self.source) || is_docker_socket(&self.target))
     }
 
     /// Whether it mounts a path whose content differs between hosts.
@@ -188,6 +193,15 @@ impl Settings {
             *items[index].field_mut("VolumeOptions").field_mut("NoCopy") = true.into();
         }
         *self.host_mut("Mounts") = items.into();
+    }
+
+    /// Mounts one socket in place of each Docker socket, or else nothing usable. Returns the same as [`replace_sources`](Self::replace_sources).
+    pub(crate) fn restrict_sockets(
+        &mut self,
+        socket: Option<&PathBuf>,
+    ) -> BTreeMap<String, String> {
+        let socket = socket.map_or("/dev/null".into(), |path| path.to_string_lossy());
+        self.replace_sources(|mount| mount.is_docker_socket().then(|| socket.to_string()))
     }
 
     /// Replaces the sources of bind mounts. Returns the earlier sources as the client has written them, by their targets.

@@ -18,7 +18,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Original;
-use super::tree::{ReadError, Tree};
+use super::originals::{Originals, ReadFiles, ReadRequest};
+use super::tree::Tree;
 use crate::docker::{Container, labels};
 use crate::error::{Error, Fault, Result};
 use crate::inventory::{COPIES_DIRECTORY, Claims, Inventories};
@@ -28,8 +29,6 @@ use crate::transport::{Engine, Selection, Site, peer_requests};
 peer_requests! {
     /// Creates or updates the copies of a container. With `pending`, the container does not exist yet. If it `starts`, they follow changed links.
     POST "files/copy" since MOVES: CopyFiles(pending: bool, starts: bool; files: CopiedFiles) -> ();
-    /// Returns an original, or `None` if it still has the version in the request, or no longer the location.
-    POST "files/read" since MOVES: ReadFiles(; wanted: ReadRequest) -> Option<Tree>;
 }
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -95,6 +94,7 @@ pub(crate) struct Copies {
     /// The containers that are being created, and since when.
     pending: Mutex<BTreeMap<String, Instant>>,
     added: Notify,
+    pub(super) originals: Originals,
 }
 
 impl Copies {
@@ -105,6 +105,7 @@ impl Copies {
             states: Mutex::default(),
             pending: Mutex::default(),
             added: Notify::new(),
+            originals: Originals::default(),
         });
         copies.site.spawn(follow(Arc::clone(&copies), inventories));
         copies
@@ -151,7 +152,8 @@ pub(crate) fn directory(site: &Site) -> PathBuf {
 }
 
 /// Creates the copies for a new container on its node. [`settle`] must follow.
-pub(crate) async fn provide(target: &Engine, files: &CopiedFiles) -> Result<()> {
+pub(crate) async fn provide(copies: &Copies, target: &Engine, files: &CopiedFiles) -> Result<()> {
+    copies.originals.offer(&files.originals);
     let copied = target.ask(CopyFiles::with(true, true, files)).await;
     // Clients would read the status 404 as a missing image, so each error becomes an internal one.
     copied.map_err(|error| error.with_fault(Fault::Internal))
@@ -233,7 +235,7 @@ async fn refresh(
             state.versions.entry(index).or_default(),
             pins.locations.entry(index).or_default(),
         );
-        result = result.and(update(source, original, copy, version, location).await);
+        result = result.and(update(&copies.site, source, original, copy, version, location).await);
     }
     // A power cut can lose the file, but also ends the run to which it applies.
     if pins == earlier
@@ -254,6 +256,7 @@ async fn refresh(
 }
 
 async fn update(
+    site: &Site,
     source: &Engine,
     original: &Original,
     copy: PathBuf,
@@ -268,6 +271,7 @@ async fn update(
         original: original.clone(),
         version: version.clone(),
         location: location.clone(),
+        node: Some(site.local.node),
     });
     let read = timeout(READ_TIMEOUT, source.ask(call)).await;
     let Some(tree) = read.map_err(|error| source.unreachable(&error))?? else {
@@ -345,49 +349,4 @@ async fn maintain(
     let directories = unused.iter().map(|id| all.join(id));
     join_all(directories.map(tokio::fs::remove_dir_all)).await;
     Ok(())
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ReadRequest {
-    original: Original,
-    version: String,
-    #[serde(default)]
-    location: String,
-}
-
-/// Handles [`ReadFiles`].
-///
-/// # Errors
-/// A conflict if the original can no longer be copied, and [`Fault::NotFound`] if it is missing or changing.
-pub(crate) async fn read_original(site: &Site, wanted: ReadRequest) -> Result<Option<Tree>> {
-    let ReadRequest {
-        original,
-        version,
-        location: pinned,
-    } = wanted;
-    let root = site.host.root().await;
-    let root = root.ok_or_else(|| Error::unavailable("the Docker engine does not respond"))?;
-    let path = original.path.display().to_string();
-    let read = move || {
-        let location = original.location(&root)?;
-        if !pinned.is_empty() && location != pinned {
-            return Ok(None);
-        }
-        match original.check(&root)? {
-            current if current == version && !version.is_empty() => Ok(None),
-            _ => {
-                let mut tree = original.read(&root)?;
-                let is_unchanged = original.location(&root)? == location;
-                tree.location = location;
-                Ok(Some(tree).filter(|_| is_unchanged || pinned.is_empty()))
-            }
-        }
-    };
-    run_blocking(move || Ok(read())).await?.map_err(|error| {
-        let fault = match &error {
-            ReadError::Io(cause) if cause.kind() == std::io::ErrorKind::NotFound => Fault::NotFound,
-            _ => Fault::Conflict,
-        };
-        Error::new(fault, format!("could not copy {path}, because {error}"))
-    })
 }

@@ -6,6 +6,9 @@
 mod bundle;
 mod compose_file;
 pub(crate) mod copies;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzzing;
+pub(crate) mod originals;
 pub(crate) mod paths;
 mod survey;
 mod tree;

@@ -26,7 +26,7 @@ const MAX_BYTES: u64 = 10 << 20;
 const SETTLING_TIME: Duration = Duration::from_secs(2);
 
 /// A path of a host, which must not lead out of a directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Original {
     pub(crate) directory: PathBuf,
     pub(crate) path: PathBuf,
@@ -224,15 +224,32 @@ impl Walk {
 }
 
 impl Tree {
+    /// Fails unless each file is directly in an earlier directory of the tree. Another node could otherwise write through a link.
+    fn check_paths(&self) -> io::Result<()> {
+        let (mut directories, mut paths) = (BTreeSet::new(), BTreeSet::new());
+        for Entry { path, content, .. } in &self.entries {
+            let is_inside = match path.parent() {
+                Some(parent) => directories.contains(parent),
+                // An engine would mount the target of a link.
+                None => !matches!(content, Content::Link(_)),
+            };
+            let has_only_names = path
+                .components()
+                .all(|part| matches!(part, Component::Normal(_)));
+            if !(is_inside && has_only_names && paths.insert(path)) {
+                return Err(io::Error::other("a file of the copy has an invalid path"));
+            }
+            directories.extend(matches!(content, Content::Directory).then_some(path.as_path()));
+        }
+        Ok(())
+    }
+
     /// Makes `copy` equal to the tree, and syncs it. `copy` keeps its inode, because a bind mount
     /// would go on showing a replaced inode.
     pub(super) fn write(&self, copy: &Path) -> io::Result<()> {
+        self.check_paths()?;
         let mut expected = BTreeSet::new();
         for entry in &self.entries {
-            let mut parts = entry.path.components();
-            if !parts.all(|part| matches!(part, Component::Normal(_))) {
-                return Err(io::Error::other("a file of the copy has an invalid path"));
-            }
             let path = PathBuf::from_iter(copy.join(&entry.path).components());
             entry.write(&path, copy)?;
             expected.insert(path);

@@ -16,7 +16,7 @@ mod archive;
 pub(crate) mod copy;
 mod export;
 #[cfg(any(test, fuzzing))]
-pub mod fuzzing;
+pub(crate) mod fuzzing;
 pub(crate) mod holds;
 pub(crate) mod local;
 pub(crate) mod lookup;

@@ -276,6 +276,9 @@ async fn engine_info(inventories: &Inventories) -> Result<EngineInfo> {
         architecture: version["Arch"].text().to_owned(),
         is_podman: components.any(|component| component["Name"].text().contains("Podman")),
         socket: site.config.socket.clone(),
+        restricted_sockets: (site.config.restricted_sockets.iter())
+            .map(|(access, path)| (access.to_string(), path.clone()))
+            .collect(),
         joined: inventories.joined,
         is_stopped: false,
         probed_fault: None,

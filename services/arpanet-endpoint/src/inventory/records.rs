@@ -177,6 +177,7 @@ mod tests {
                 architecture: "amd64".to_owned(),
                 is_podman: false,
                 socket: "/run/arpanet2/docker.sock".into(),
+                restricted_sockets: BTreeMap::new(),
                 joined: 1,
                 is_stopped: false,
                 probed_fault: None,

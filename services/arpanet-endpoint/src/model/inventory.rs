@@ -8,7 +8,7 @@ use arpanet_core::application::{EngineFault, StuckRemoval};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{AnyContainer, Capability, ContainerSummary, DataKind, Transfer};
+use super::{Access, AnyContainer, Capability, ContainerSummary, DataKind, Transfer};
 use crate::docker::ApiVersions;
 
 /// The last known state of a node's engine.
@@ -88,6 +88,9 @@ pub(crate) struct EngineInfo {
     pub(crate) runtimes: BTreeSet<String>,
     /// The socket of the endpoint on that host.
     pub(crate) socket: PathBuf,
+    /// Its sockets for [restricted](Access::RESTRICTED) access, by the name of that. Empty from a node of version 0.1.3.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) restricted_sockets: BTreeMap<String, PathBuf>,
     /// When the node has joined, joined again or lost its state, in milliseconds since 1970. Zero if that was with version 0.1.2.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) joined: i64,
@@ -120,6 +123,10 @@ pub(crate) struct EngineInfo {
 impl EngineInfo {
     pub(crate) fn fault(&self) -> Option<EngineFault> {
         (self.is_stopped.then_some(EngineFault::Stopped)).or(self.probed_fault)
+    }
+
+    pub(crate) fn restricted_socket(&self, access: Access) -> Option<&PathBuf> {
+        self.restricted_sockets.get(&access.to_string())
     }
 
     /// Whether the engine serves requests. Its disk can be full.

@@ -1,5 +1,6 @@
 //! The model of containers, services and nodes. It has no I/O. `docs/architecture/services.md` explains it.
 
+mod access;
 pub(crate) mod addresses;
 mod capability;
 mod condition;
@@ -13,6 +14,7 @@ mod summary;
 mod ties;
 mod transfer;
 
+pub use self::access::Access;
 pub(crate) use self::capability::Capability;
 pub(crate) use self::condition::{Condition, Defect};
 pub(crate) use self::data::{DISPOSABLE_HINT, Data, DataKind, data_of};

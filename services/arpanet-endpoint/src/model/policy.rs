@@ -5,24 +5,35 @@ use std::time::Duration;
 use arpanet_core::label;
 use arpanet_core::relocation::FailoverSettings;
 
+use super::Access;
 use crate::docker::Labels;
 use crate::error::{Error, Result};
 
 pub(crate) const START_FIRST: &str = "start-first";
 pub(crate) const STOP_FIRST: &str = "stop-first";
 pub(crate) const REPLICATED: &str = "replicated";
+pub(crate) const CLUSTER_SOCKET: &str = "cluster";
+pub(crate) const ENGINE_SOCKET: &str = "engine";
 pub(crate) const IGNORE_HEALTH: &str = "ignore";
 /// The time for which a container with `arpanet.unhealthy=restart` can be unhealthy.
 const RESTART_DELAY: Duration = Duration::from_secs(60);
 const MAX_GROUP_CHARACTERS: usize = 63;
 
-/// Returns the meaning of a label's value, or `None` without a value. `values` has the meanings; the hint names the first two.
-fn choose(labels: Labels<'_>, name: &str, values: &[(&str, bool)]) -> Result<Option<bool>> {
+/// Returns the meaning of a label's value, or `None` without a value. `values` has the meanings; the hint names the first value of each.
+fn choose<T: Copy + PartialEq>(
+    labels: Labels<'_>,
+    name: &str,
+    values: &[(&str, T)],
+) -> Result<Option<T>> {
     let text = labels.setting(name);
     let normal = text.to_lowercase().replace('_', "-");
     match values.iter().find(|(value, _)| *value == normal) {
         None if !text.is_empty() => {
-            let hint = format!("use {} or {}", values[0].0, values[1].0);
+            let is_first =
+                |own: &&(&str, T)| values.iter().find(|other| other.1 == own.1) == Some(own);
+            let mut names = Vec::from_iter(values.iter().filter(is_first).map(|own| own.0));
+            let last = names.pop().unwrap_or_default();
+            let hint = format!("use {} or {last}", names.join(", "));
             Err(Error::invalid(format!("{text:?} is not a valid value of {name}")).with_hint(hint))
         }
         found => Ok(found.map(|(_, meaning)| *meaning)),
@@ -47,11 +58,25 @@ pub(crate) fn starts_first(labels: Labels<'_>) -> Result<Option<bool>> {
     choose(labels, label::UPDATE, &values)
 }
 
-/// Reads `arpanet.socket`. Returns whether the container gets the socket of its engine in place of that of the endpoint.
-pub(crate) fn keeps_engine_socket(labels: Labels<'_>) -> Result<bool> {
-    let values = [("cluster", false), ("engine", true)];
+/// Reads `arpanet.socket`. Returns the container's access to the endpoint, or `None` if it keeps the socket of its engine.
+pub(crate) fn socket_access(labels: Labels<'_>) -> Result<Option<Access>> {
+    let values = [
+        ("read-only", Some(Access::ReadOnly)),
+        ("readonly", Some(Access::ReadOnly)),
+        ("logs", Some(Access::Logs)),
+        (CLUSTER_SOCKET, Some(Access::Container)),
+        (ENGINE_SOCKET, None),
+    ];
     // With the endpoint, each agent of a global service would see the containers of all hosts.
-    Ok(choose(labels, label::SOCKET, &values)?.unwrap_or(is_global(labels) == Ok(true)))
+    let default = (is_global(labels) != Ok(true)).then_some(Access::Container);
+    Ok(choose(labels, label::SOCKET, &values)?.unwrap_or(default))
+}
+
+/// Same as [`socket_access`], for the kinds that need a socket of their own.
+pub(crate) fn restricted_access(labels: Labels<'_>) -> Option<Access> {
+    socket_access(labels)
+        .ok()?
+        .filter(|access| access.is_restricted())
 }
 
 /// Reads `arpanet.mode`. A command or a hook of a global service runs only once.
@@ -117,7 +142,7 @@ fn validate_group(labels: Labels<'_>) -> Result<()> {
 /// Fails for the first of these labels that has an invalid value.
 pub(crate) fn validate(labels: Labels<'_>) -> Result<()> {
     is_global(labels)?;
-    keeps_engine_socket(labels)?;
+    socket_access(labels)?;
     is_disposable(labels)?;
     update_timeout(labels)?;
     restart_delay(labels)?;

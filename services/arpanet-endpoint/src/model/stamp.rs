@@ -25,6 +25,9 @@ pub(crate) struct OriginalRequest {
     /// The sources of bind mounts, by their targets.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) sources: BTreeMap<String, String>,
+    /// The same for restricted sockets. Version 0.1.3 would give a successor the full socket in place of each one in `sources`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) restricted_sockets: BTreeMap<String, String>,
 }
 
 impl OriginalRequest {
@@ -32,9 +35,18 @@ impl OriginalRequest {
         labels.decode(labels::REQUEST).unwrap_or_default()
     }
 
+    /// Returns the requested source of a mount whose engine has another one.
+    pub(crate) fn source(&self, target: &str) -> Option<&String> {
+        (self.sources.get(target)).or_else(|| self.restricted_sockets.get(target))
+    }
+
     /// Returns the value of the label for the container with this key. It is empty if the engine gets the whole request.
     pub(crate) fn into_label(mut self, key: &str) -> String {
-        if self.ports.is_null() && self.sources.is_empty() && self.image.is_none() {
+        if self.ports.is_null()
+            && self.sources.is_empty()
+            && self.restricted_sockets.is_empty()
+            && self.image.is_none()
+        {
             return String::new();
         }
         key.clone_into(&mut self.id);

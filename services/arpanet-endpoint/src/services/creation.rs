@@ -159,7 +159,7 @@ async fn apply(
         services.images.provide(image, target).await?;
     }
     if let Some(files) = &plan.files {
-        copies::provide(target, files).await?;
+        copies::provide(&services.copies, target, files).await?;
     }
     // The copies can take minutes. Without the locks, another client could have taken the name or placed a volume meanwhile.
     lease.check()?;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::builder::{StoredRequest, stored_request};
 use super::{Services, addresses};
-use crate::decisions::fit::Demands;
+use crate::decisions::fit::{Demands, lacks_socket};
 use crate::decisions::moves::Resident;
 use crate::decisions::overlap::requested_order;
 use crate::decisions::portability::{Emigrant, Neighbour};
@@ -213,11 +213,20 @@ impl Package {
         catalog: &ImageCatalog,
         target: &Engine,
     ) -> Result<()> {
+        let nodes = catalog.site.nodes();
         for (number, images) in self.images.iter().enumerate() {
             let recipe = match number.checked_sub(1) {
                 Some(sidecar) => &mut self.arrival.recipe.sidecars[sidecar],
                 None => &mut self.arrival.recipe,
             };
+            // A planner of version 0.1.3 does not know this demand, and no planner knows those of sidecars.
+            let demands = Demands::of(&recipe.settings);
+            if let Some(cause) = nodes
+                .info(target.node)
+                .and_then(|info| lacks_socket(info, &demands))
+            {
+                return Err(Error::conflict(format!("{} {cause}", target.name)));
+            }
             for (index, (name, id)) in images.iter().enumerate() {
                 let id = catalog.replicate(name, id, target).await?;
                 match index {

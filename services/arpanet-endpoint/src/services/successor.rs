@@ -10,7 +10,7 @@ use crate::docker::{Container, Settings, is_anonymous, is_docker_socket, labels}
 use crate::error::Result;
 use crate::files::copies::{self, CopiedFiles};
 use crate::files::uploads;
-use crate::model::{AnyContainer, Generation, OriginalRequest, Stamp, temporary_name};
+use crate::model::{AnyContainer, Generation, OriginalRequest, Stamp, policy, temporary_name};
 use crate::transport::{Engine, Parameters, RemovalOptions, Site, peer_requests, retry_if_missing};
 
 /// The earliest ids that a restored container keeps, beside the latest one. The label must fit into its summary.
@@ -225,6 +225,12 @@ fn replace_mounts(
         if is_anonymous(&mount.source) {
             settings.renew_volume(&mount.source);
         }
+    }
+    if !original.restricted_sockets.is_empty() {
+        let access = policy::restricted_access(settings.labels());
+        settings.restrict_sockets(
+            access.and_then(|access| site.config.restricted_sockets.get(&access)),
+        );
     }
     let replaced = settings.replace_sources(|mount| {
         let new =

@@ -1,5 +1,7 @@
 //! A request of Docker's API, from a client or to an engine.
 
+use arpanet_util::go_json;
+use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use hyper::body::{Frame, Incoming};
@@ -160,19 +162,20 @@ impl Request {
         None
     }
 
-    /// Takes the body, which must be a JSON object.
-    pub(crate) async fn take_json(&mut self) -> Result<Value> {
+    async fn take_body(&mut self) -> Result<Bytes> {
         let body = read_body(std::mem::take(&mut self.body)).await;
-        let body = body.map_err(|error| format!("could not read the request: {error}"));
-        match serde_json::from_slice(&body.map_err(Error::invalid)?) {
-            Ok(object) => Ok(Value::Object(object)),
-            Err(error) => Err(Error::invalid(format!("invalid JSON: {error}"))),
-        }
+        body.map_err(|error| Error::invalid(format!("could not read the request: {error}")))
+    }
+
+    /// Takes the body of a client's request, which must be a JSON object. The result has each [field](go_json) once.
+    pub(crate) async fn take_json(&mut self) -> Result<Value> {
+        let merged = go_json::parse(&self.take_body().await?).map(Value::Object);
+        merged.map_err(|error| Error::invalid(format!("invalid JSON: {error}")))
     }
 
     /// Takes the body of another endpoint's request.
     pub(crate) async fn take_typed<T: DeserializeOwned>(&mut self) -> Result<T> {
-        serde_json::from_value(self.take_json().await?)
+        serde_json::from_slice(&self.take_body().await?)
             .map_err(|error| Error::invalid(format!("invalid request: {error}")))
     }
 

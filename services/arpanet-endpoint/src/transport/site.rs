@@ -1,5 +1,6 @@
 //! This node, with its connections to all others.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use tokio_util::task::TaskTracker;
 use super::{Engine, EngineHost, Nodes, Parameters, SharedByName};
 use crate::docker::{ApiVersion, Container};
 use crate::error::{Error, Result};
-use crate::model::Inventory;
+use crate::model::{Access, Inventory};
 
 /// The configuration of an [`Endpoint`](crate::Endpoint).
 #[derive(Debug, Clone)]
@@ -24,6 +25,10 @@ pub struct EndpointConfig {
     pub engine_socket: PathBuf,
     /// The socket at which the caller serves the endpoint. Containers get it in place of the engine's.
     pub socket: PathBuf,
+    /// The sockets at which the caller serves [restricted](Access::RESTRICTED) access. Each must be named `docker.sock`.
+    ///
+    /// Empty by default. The node then gets no container with such a value of the label `arpanet.socket`.
+    pub restricted_sockets: BTreeMap<Access, PathBuf>,
     /// An existing directory for the files `endpoint*`, the copies of mounted files, and images while they are copied.
     ///
     /// The engine must see it at the same path.
@@ -41,6 +46,7 @@ impl EndpointConfig {
         Self {
             engine_socket: engine_socket.into(),
             socket: socket.into(),
+            restricted_sockets: BTreeMap::new(),
             state_dir: state_dir.into(),
         }
     }

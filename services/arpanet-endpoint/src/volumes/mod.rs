@@ -1,7 +1,7 @@
 //! The volumes of all nodes: where they are, their files, and their archives. A volume lives on one node, which its first container decides.
 
 pub(crate) mod backup;
-mod content;
+pub(crate) mod content;
 pub(crate) mod disk;
 mod location;
 mod pipe;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use arpanet_client::problems::{ClusterState, Problem};
 use arpanet_client::{NodeDetails, StatusDetails};
 use arpanet_core::relocation::FailoverSettings;
+use arpanet_endpoint::Access;
 use arpanet_testkit::engine::{EngineCluster, FakeEngine};
 use arpanet_testkit::random_tests::for_each_seed;
 use arpanet_testkit::simulation::{TestImage, World};
@@ -132,10 +133,14 @@ impl SimulatedCluster {
 
     /// Returns a client of a host's endpoint.
     pub(crate) fn docker(&self, host: usize) -> Docker {
+        self.client(host, Access::Host)
+    }
+
+    pub(crate) fn client(&self, host: usize, access: Access) -> Docker {
         let endpoint = Arc::downgrade(&self.endpoint(host));
         Docker::new(move || {
             let (near, far) = tokio::io::duplex(1 << 16);
-            endpoint.upgrade().unwrap().serve(far);
+            endpoint.upgrade().unwrap().serve_with(far, access);
             near
         })
     }

@@ -72,11 +72,9 @@ async fn an_unknown_field_with_a_value_refuses_a_move_and_a_failover() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn neither_end_of_a_link_or_of_a_shared_namespace_moves() {
+async fn neither_end_of_a_link_or_of_shared_volumes_moves() {
     for (field, value) in [
         ("Links", json!(["db:database"])),
-        ("PidMode", json!("container:db")),
-        ("IpcMode", json!("container:db")),
         ("VolumesFrom", json!(["db:ro"])),
     ] {
         let cluster = SimulatedCluster::start().await;

@@ -8,7 +8,7 @@ use arpanet_core::admission::{Password, Seed};
 use arpanet_core::discovery::Health;
 use arpanet_core::roster::Role;
 use arpanet_core::{Cluster, NodeAddr};
-use arpanet_endpoint::{Endpoint, EndpointConfig, EndpointOptions};
+use arpanet_endpoint::{Access, Endpoint, EndpointConfig, EndpointOptions};
 use parking_lot::Mutex;
 
 use super::host::FakeHost;
@@ -83,11 +83,18 @@ impl EngineCluster {
                     endpoint.serve(stream);
                 }
             });
-        let config = EndpointConfig::new(
+        let mut config = EndpointConfig::new(
             "/run/docker.sock",
             "/run/arpanet2/docker.sock",
             host.state_dir.path(),
         );
+        for access in Access::RESTRICTED
+            .iter()
+            .filter(|_| host.has_restricted_sockets)
+        {
+            let path = format!("/run/arpanet2/{number}/{access}/docker.sock");
+            config.restricted_sockets.insert(*access, path.into());
+        }
         let mut options = EndpointOptions::default();
         let (engine, root) = (host.engine.clone(), host.path("/"));
         options.host = Some(Arc::new(FakeHost { engine, root }));

@@ -31,6 +31,8 @@ pub struct Host {
     pub node: Option<Cluster>,
     /// Whether its node has hidden its Docker API.
     pub is_hidden: watch::Sender<bool>,
+    /// Whether its endpoint starts with the sockets for restricted access, which earlier releases lack.
+    pub has_restricted_sockets: bool,
     /// The directory with the files of its endpoint and of its engine.
     pub state_dir: TempDir,
     /// Gives the engine the networks of the cluster.
@@ -46,6 +48,7 @@ impl Host {
             engine,
             node: None,
             is_hidden: watch::Sender::new(false),
+            has_restricted_sockets: true,
             state_dir: state_dir.unwrap(),
             network_follower: None,
         };

@@ -99,3 +99,22 @@ async fn finds_attached_containers_after_a_crash() {
     one.reset_and_verify().await;
     two.reset_and_verify().await;
 }
+
+#[arpanet_live::needs(root)]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_two_nodes_announce_stays_with_the_first() {
+    let [mut one, mut two, three] = OverlayHost::on_switch().await.unwrap();
+    let [a1, _b1] = connect_containers(&mut one, &mut two).await;
+    for holder in [&two, &one] {
+        let impostor = three.announced_peer(holder.launch().await);
+        let error = one.overlay.connect(impostor).await.unwrap_err().to_string();
+        assert!(
+            error.contains(&format!("key of node {}", holder.node)),
+            "{error}"
+        );
+        one.overlay.remove_peer(three.node).await.unwrap();
+        assert_eq!(probe(a1.namespace(), ip("10.1.0.9")), Reached);
+    }
+    one.reset_and_verify().await;
+    two.reset_and_verify().await;
+}

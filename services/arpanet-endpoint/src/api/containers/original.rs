@@ -27,7 +27,7 @@ impl OriginalRequest {
         let all = container.get_mut("Mounts").and_then(Value::as_array_mut);
         for mount in all.into_iter().flatten() {
             let target = mounts::clean(mount["Destination"].text());
-            if let Some(source) = self.sources.get(&target) {
+            if let Some(source) = self.source(&target) {
                 mount["Source"] = mounts::clean(source).into();
             }
         }
@@ -66,12 +66,12 @@ pub(super) async fn restore_inspected(engine: &Engine, container: &mut Value, he
         return;
     }
     request.restore_mounts(container);
-    if let Some(name) = request.image {
+    if let Some(name) = request.image.as_deref() {
         *container.field_mut("Config").field_mut("Image") = name.into();
     }
     let json = container.take();
     let mut settings = Settings { json };
-    settings.replace_sources(|mount| request.sources.get(&mount.target).cloned());
+    settings.replace_sources(|mount| request.source(&mount.target).cloned());
     *container = settings.json;
     if !request.ports.is_null() {
         *container.field_mut("HostConfig").field_mut("PortBindings") = request.ports;

@@ -13,8 +13,6 @@ use crate::images::{ClusterImage, ImageCatalog, resolve};
 use crate::transport::response::{self, json_line};
 use crate::transport::{Engine, Node, Nodes, Request, Response};
 
-pub(crate) const PATH: &str = "/arpanet2/images/push";
-
 /// Copies the image `name` to each `node`. Without that parameter, copies it to all nodes that can
 /// run it. Each line of the response is the progress or the result of one node.
 pub(crate) async fn push(catalog: &Arc<ImageCatalog>, request: Request) -> Result<Response> {

@@ -104,6 +104,8 @@ impl Duty for Upkeep {
 }
 
 /// Whether a container of this node has a successor from the time when the node was no member. The cluster has given up its removal.
+///
+/// A node that has hidden its Docker API does not trust the others' lists.
 fn has_failed_over(inventories: &Inventories, own: &ContainerSummary) -> bool {
     let (site, nodes) = (&inventories.site, inventories.site.nodes());
     let joined_millis = u64::try_from(inventories.joined).unwrap_or_default();
@@ -116,7 +118,8 @@ fn has_failed_over(inventories: &Inventories, own: &ContainerSummary) -> bool {
     let others = nodes
         .iter()
         .filter(|node| node.address != site.local.node && node.engine.is_some());
-    own.is_placed()
+    !site.is_hidden()
+        && own.is_placed()
         && own.data.is_none()
         && time(own) < joined
         && failover::is_requested(site, own)

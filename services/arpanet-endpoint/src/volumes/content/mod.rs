@@ -4,6 +4,8 @@
 //! volume. Each access therefore goes through an open directory, and follows no link.
 
 mod checks;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzzing;
 mod pack;
 mod restore;
 #[cfg(test)]

@@ -235,7 +235,9 @@ impl Step {
                 .get(replica)
                 .filter(|own| own.part.id == container.id());
             let successor = stopped.and_then(|own| journal.successor_of(&own.part));
+            let nodes = command.inventories.site.nodes();
             successor
+                .filter(|new| nodes.container(&new.part.id).is_some())
                 .and_then(|new| new.predecessor.as_ref())
                 .is_some_and(|start| container.id().starts_with(start))
         };

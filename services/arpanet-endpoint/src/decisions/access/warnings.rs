@@ -1,0 +1,44 @@
+//! Warns about mounts that give a container more rights than they seem to.
+
+use std::path::Path;
+
+use arpanet_core::{NodeAddr, label};
+
+use crate::decisions::survey::Survey;
+use crate::docker::{Mount, labels};
+use crate::model::{Access, policy};
+
+/// Returns a clause about a new container on a node. Only the first replica of a service gets one.
+pub(in crate::decisions) fn warn_about_mounts(survey: &Survey, node: NodeAddr) -> Option<String> {
+    let (own, mounts) = (survey.request.labels(), &survey.request.mounts);
+    let info = survey
+        .nodes
+        .info(node)
+        .filter(|_| own.parse::<u32>(labels::NUMBER).unwrap_or(1) == 1)?;
+    let with_content = |path: &Path| {
+        let is_parent = |mount: &&Mount| {
+            let source = Path::new(&mount.source);
+            let resolved = source
+                .strip_prefix("/var/run")
+                .map(|rest| Path::new("/run").join(rest));
+            mount.is_bind()
+                && source != path
+                && path.starts_with(resolved.as_deref().unwrap_or(source))
+        };
+        mounts.iter().find(is_parent).map(|mount| &mount.source)
+    };
+    let with_socket =
+        with_content(&info.socket).map(|source| (source, "the socket of the cluster endpoint"));
+    let with_keys = || Some((with_content(info.files.as_ref()?)?, "the keys of its node"));
+    if let Some((source, content)) = with_socket.or_else(with_keys) {
+        return Some(format!(
+            "mounts {source}, which contains {content}; that makes it root on all hosts, also with :ro"
+        ));
+    }
+    let seems_restricted = mounts
+        .iter()
+        .any(|mount| mount.is_docker_socket() && !mount.is_writable);
+    (seems_restricted && !own.is_set(label::SOCKET) && policy::socket_access(own) == Ok(Some(Access::Container))).then(|| {
+        format!("is root on all hosts, because :ro does not limit the Docker socket; the label {}=read-only does", label::SOCKET)
+    })
+}

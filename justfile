@@ -98,6 +98,7 @@ bench *ARGS:
         target/release/arpanet-bench {{ARGS}}
     [ -n "{{ARGS}}" ] || ARPANET_DOCKER=$(.ci/docker) target/release/arpanet-bench --endpoint
     [ -n "{{ARGS}}" ] || target/release/arpanet-bench --ingress
+    [ -n "{{ARGS}}" ] || target/release/arpanet-bench --relay
 
 # The part of `bench` that compares ingress with HAProxy. With `--print`, it does not change docs/performance.md. Needs HAProxy.
 bench-ingress *ARGS:

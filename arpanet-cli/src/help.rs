@@ -143,6 +143,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "lab cut node3 --from node1",
             "lab block node2 udp",
             "lab family node2 ipv6",
+            "lab nat node2 symmetric",
             "lab heal",
             "lab kill node2",
             "lab readdress node2 192.168.8.200",

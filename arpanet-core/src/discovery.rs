@@ -236,10 +236,13 @@ pub struct Member {
     /// The member's endpoint on the underlay.
     #[setters(generate, rename = "with_endpoint")]
     pub endpoint: Option<SocketAddr>,
-    /// Whether this node has a direct connection to the member. A member without one can still be alive for other
-    /// nodes.
+    /// Whether this node has a connection to the member. A member without one can still be alive for other nodes.
     #[setters(generate)]
     pub reachable: bool,
+    /// Whether that connection leads through another member. `endpoint` is then the last direct one, if any.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[setters(generate, rename = "relayed")]
+    pub is_relayed: bool,
 }
 
 impl Member {
@@ -253,6 +256,7 @@ impl Member {
             state: MemberState::Alive,
             endpoint: None,
             reachable: true,
+            is_relayed: false,
         }
     }
 }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::addr::PluginBlock;
 use crate::admission::Membership;
 use crate::ingress::{IngressPlan, PublicPort};
-use crate::{AppAddr, ContainerName, EndpointId, Error, NodeAddr, Result, SystemSubnet};
+use crate::{AppAddr, ContainerName, EndpointId, Error, NodeAddr, NodeName, Result, SystemSubnet};
 
 #[doc(hidden)]
 pub use crate::renamed::overlay::*;
@@ -201,6 +201,33 @@ pub struct PeerStatus {
     /// The share of the recent pings that were lost, if a connection that is up keeps losing them. Otherwise 0.
     #[serde(default)]
     pub loss_percent: u8,
+    /// `None` if packets take the direct path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub relayed: Option<RelayedPath>,
+}
+
+/// A connection to a peer that leads through another member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Constructor)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct RelayedPath {
+    /// The member that forwards the packets.
+    pub relay: NodeAddr,
+    /// Its name.
+    pub relay_name: NodeName,
+    /// The UDP ports at which the reporting node receives direct packets.
+    pub ports: Vec<u16>,
+}
+
+impl RelayedPath {
+    /// Returns the step that leads to a direct path, given the names of the reporting node and its peers.
+    #[must_use]
+    pub fn hint(&self, node: impl fmt::Display, peers: impl fmt::Display) -> String {
+        let ports = Vec::from_iter(self.ports.iter().map(u16::to_string)).join(" and ");
+        format!(
+            "for a direct path, allow UDP {ports} between {node} and {peers}; behind NAT, forward that to {node}, and set advertise in its config.toml"
+        )
+    }
 }
 
 impl PeerStatus {
@@ -215,6 +242,7 @@ impl PeerStatus {
             round_trip: None,
             path_mtu: None,
             loss_percent: 0,
+            relayed: None,
         }
     }
 }

@@ -1,15 +1,33 @@
 //! Datagram transport on the underlay, for protocols without sockets of their own.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::Result;
+use crate::{NodeAddr, Result};
 
 #[doc(hidden)]
 pub use crate::renamed::transport::*;
+
+/// Returns the address that stands for a node behind a relay. It is in the discard prefix 100::/64, so no host has it (RFC 6666).
+#[must_use]
+pub fn relayed_address(node: NodeAddr) -> SocketAddr {
+    (Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, node.index()), 0).into()
+}
+
+/// The reverse of [`relayed_address`]. Returns `None` for an address of the underlay.
+#[must_use]
+pub const fn relayed_node(address: SocketAddr) -> Option<NodeAddr> {
+    match address {
+        SocketAddr::V6(address) => match address.ip().segments() {
+            [0x100, 0, 0, 0, 0, 0, 0, index] => NodeAddr::from_index(index),
+            _ => None,
+        },
+        SocketAddr::V4(_) => None,
+    }
+}
 
 /// Sends and receives unreliable datagrams: a UDP socket, the side channel of a tunnel's port or a simulated network.
 #[cfg_attr(feature = "mock", mockall::automock)]

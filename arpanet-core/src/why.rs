@@ -401,7 +401,12 @@ impl PathTrace<'_> {
             ),
             Some(peer) => match peer.state {
                 PeerState::Up => {
-                    TraceStep::passes(TraceStage::Connection, describe_connection(peer))
+                    let path = peer.relayed.as_ref();
+                    let hint = path.map(|path| format!("; {}", path.hint(local_node, other)));
+                    TraceStep::passes(
+                        TraceStage::Connection,
+                        describe_connection(peer) + &hint.unwrap_or_default(),
+                    )
                 }
                 PeerState::Connecting => TraceStep::stops(
                     TraceStage::Connection,
@@ -435,6 +440,9 @@ const fn subnet_name(subnet: SystemSubnet) -> &'static str {
 }
 
 fn endpoint_suffix(peer: &PeerStatus) -> String {
+    if let Some(path) = &peer.relayed {
+        return format!(", via {}", path.relay_name);
+    }
     peer.endpoint
         .map(|endpoint| format!(", at {endpoint}"))
         .unwrap_or_default()

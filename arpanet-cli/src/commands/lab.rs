@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_lab::{
-    HostStatus, HostSupervisorCommand, IpFamily, Lab, LabConfig, Protocol, StopMode,
+    HostStatus, HostSupervisorCommand, IpFamily, Lab, LabConfig, Nat, Protocol, StopMode,
 };
 use arpanet_node::{Paths, host};
 use clap::{Args, Subcommand};
@@ -110,6 +110,14 @@ enum LabCommand {
         #[arg(value_parser = parse_family)]
         family: IpFamily,
     },
+    /// Put a host behind NAT, with the public address 198.18.x.y
+    Nat {
+        /// The host, nodeN
+        host: String,
+        /// cone, symmetric or none
+        #[arg(value_parser = parse_nat)]
+        kind: Nat,
+    },
     /// List the hosts
     Status,
     /// Remove all simulated hosts
@@ -145,6 +153,15 @@ fn parse_family(text: &str) -> Result<IpFamily> {
         Error::new(
             ErrorKind::InvalidInput,
             "the family must be ipv4, ipv6 or dual",
+        )
+    })
+}
+
+fn parse_nat(text: &str) -> Result<Nat> {
+    serde_json::from_value(text.into()).map_err(|_| {
+        Error::new(
+            ErrorKind::InvalidInput,
+            "the kind must be cone, symmetric or none",
         )
     })
 }
@@ -204,6 +221,7 @@ pub(crate) async fn run(context: &CommandContext, args: LabArgs) -> Result<ExitC
         LabCommand::Start { host } => start_host(&lab()?, &host).await?,
         LabCommand::Readdress { host, ip } => lab()?.readdress(&host, ip).await?,
         LabCommand::Family { host, family } => lab()?.set_family(&host, family).await?,
+        LabCommand::Nat { host, kind } => lab()?.set_nat(&host, kind).await?,
         LabCommand::Status => context.print(&*lab()?.status()?, render)?,
         LabCommand::Down => match lab() {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -247,6 +265,9 @@ fn render(hosts: &[HostStatus]) -> String {
             state.extend(host.unplugged.then(|| "disconnected".to_owned()));
             for other in &host.cut_from {
                 state.push(format!("disconnected from {other}"));
+            }
+            if host.nat != Nat::None {
+                state.push(format!("behind {:?}", host.nat).to_lowercase() + " NAT");
             }
             for protocol in &host.blocked {
                 state.push(format!("{protocol:?} blocked").to_lowercase());

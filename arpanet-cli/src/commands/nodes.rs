@@ -7,6 +7,8 @@ use arpanet_client::{ListedNode, StatusDetails, display_version};
 use arpanet_core::Result;
 use arpanet_core::cluster::NodeResources;
 use arpanet_core::discovery::MemberState;
+use arpanet_core::overlay::RelayedPath;
+use itertools::Itertools;
 use serde::Serialize;
 
 use super::label;
@@ -26,6 +28,9 @@ pub(crate) struct NodeRow<'a> {
     stopped: bool,
     /// Whether the node is alive, but does not reply over the overlay.
     disconnected: bool,
+    /// The path to the node, unless it is direct.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    relayed: Option<&'a RelayedPath>,
     /// Whether the node was drained with `--close-ingress`.
     has_closed_ingress: bool,
     /// When the node went down or stopped, in seconds since 1970, if the agent has seen that.
@@ -60,7 +65,10 @@ impl NodeRow<'_> {
             node.name.to_string(),
             node.role.to_string(),
             self.state(),
-            or_dash(node.endpoint),
+            (self.relayed).map_or_else(
+                || or_dash(node.endpoint),
+                |path| format!("via {}", path.relay_name),
+            ),
             or_dash(node.rtt_ms.map(|rtt| format!("{rtt:.2} ms"))),
             or_dash(node.version.as_deref().map(display_version)),
             or_dash(self.since.as_ref()),
@@ -107,6 +115,7 @@ pub(crate) fn rows(details: &StatusDetails) -> Vec<NodeRow<'_>> {
             node,
             stopped,
             disconnected: details.disconnected_nodes.contains(&node.address),
+            relayed: details.relayed_nodes.get(&node.address),
             has_closed_ingress: details.closed_ingress_nodes.contains(&node.address),
             down_since: downtime.map(|seconds| now.saturating_sub(seconds)),
             since: downtime
@@ -137,6 +146,14 @@ fn render_with_resources(rows: &[ResourceRow<'_>]) -> String {
     let mut header = [&COLUMNS[..], &["CPU", "MEMORY", "DISK", "CONTAINERS"]].concat();
     let has_labels = rows.iter().any(|row| !row.labels.is_empty());
     header.extend(has_labels.then_some("LABELS"));
+    let relayed = rows
+        .iter()
+        .filter_map(|row| Some((&row.node.node.name, row.node.relayed?)));
+    let names = relayed.clone().map(|(name, _)| name).join(", ");
+    let hint = relayed
+        .take(1)
+        .map(|(_, path)| format!("\nhint: {}", path.hint("this host", &names)))
+        .join("");
     let rows = rows.iter().map(|row| {
         let mut cells = row.node.cells();
         // The last figures of a node that is down are outdated.
@@ -154,7 +171,7 @@ fn render_with_resources(rows: &[ResourceRow<'_>]) -> String {
         cells.extend(has_labels.then(|| or_dash(labels)));
         cells
     });
-    table(&header, rows)
+    table(&header, rows) + &hint
 }
 
 fn usage(used_bytes: u64, total_bytes: u64) -> String {

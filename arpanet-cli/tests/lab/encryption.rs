@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::thread;
 
+use arpanet_netlink::Namespace;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -13,12 +14,9 @@ use crate::waiting::wait_for_eq;
 /// Part of a request that a container sends over the overlay.
 const SECRET: &str = "A-SECRET-PAGE";
 
-#[arpanet_live::needs(root)]
-#[test]
-fn hides_traffic_passwords_and_state_files() {
-    let lab = TestLab::start(2);
-    let switch = lab.hosts.switch_namespace().unwrap();
-    let capture = switch.run(|| {
+/// Records the packets on all links of a namespace. The result ends that, and returns them.
+pub(crate) fn capture(namespace: &Namespace) -> impl FnOnce() -> Vec<u8> + use<> {
+    let capture = namespace.run(|| {
         Command::new("tcpdump")
             .args("-i any -U -w - --immediate-mode -B 8192".split(' '))
             .stdout(Stdio::piped())
@@ -32,14 +30,25 @@ fn hides_traffic_passwords_and_state_files() {
     let pid = Pid::from_raw(capture.id() as i32);
     let reader = thread::spawn(move || capture.wait_with_output().unwrap().stdout);
 
+    move || {
+        kill(pid, Signal::SIGINT).unwrap();
+        messages.for_each(drop);
+        reader.join().unwrap()
+    }
+}
+
+#[arpanet_live::needs(root)]
+#[test]
+fn hides_traffic_passwords_and_state_files() {
+    let lab = TestLab::start(2);
+    let finish_capture = capture(&lab.hosts.switch_namespace().unwrap());
     lab.create_cluster();
     lab.run_hello("node2", "w1", "quietweb");
     lab.arpanet2("node1", "run --net 10.1.0.0/16 --name c1 -- sleep 600");
     let fetch = format!("exec c1 -- {BINARY} fetch http://quietweb.service.consul/{SECRET}");
     wait_for_eq("hello from w1", || lab.try_arpanet2("node1", &fetch).out);
 
-    kill(pid, Signal::SIGINT).unwrap();
-    let bytes = reader.join().unwrap();
+    let bytes = finish_capture();
     assert!(bytes.len() > 10_000, "captured only {} bytes", bytes.len());
     for text in [SECRET, "quietweb", "hello from", "Apples", "GET /"] {
         let mut windows = bytes.windows(text.len());

@@ -67,9 +67,9 @@ fn ipv6_only_hosts_form_a_cluster_and_resume_it() {
     lab.expect_findings("node1", 0, &findings);
 
     lab.cut_between("node2", "node3");
-    lab.wait_for_addresses("node2", "web", 0);
+    wait_for_text("via node1", || lab.arpanet2("node2", "nodes"));
+    wait_for_peer(&lab, "node2", 3, "[2001:db8:8::122]");
     lab.heal();
-    lab.wait_for_addresses("node2", "web", 1);
 
     let hosts = ["node1", "node2", "node3"];
     hosts.iter().for_each(|host| lab.power_off(host));
@@ -84,8 +84,33 @@ fn ipv6_only_hosts_form_a_cluster_and_resume_it() {
 
 #[arpanet_live::needs(root)]
 #[test]
-fn dual_stack_nodes_reach_both_families_and_the_others_explain_why_not() {
+fn a_dual_stack_node_connects_the_two_families() {
+    let lab = start_lab(&[Dual, Ipv4, Ipv6]);
+    lab.arpanet2("node1", "boot 0.1 Apples");
+    lab.arpanet2("node2", &format!("client 0.2 Apples 0.1 {SEED}"));
+    let join = lab.try_arpanet2("node3", &format!("client 0.3 Apples 0.1 {SEED6}"));
+    assert!(
+        join.is_success() && !join.err.contains("address family"),
+        "{join:?}"
+    );
+    lab.run_hello("node3", "w1", "web");
+    lab.arpanet2("node2", "run --net 10.1.0.0/16 --name c1 -- sleep 600");
+    let fetch = format!("exec c1 -- {BINARY} fetch http://web.service.consul/");
+    wait_for_eq("hello from w1", || lab.try_arpanet2("node2", &fetch).out);
+    lab.run("node2", "ping -c1 -W5 -s 4000 10.255.0.3");
+    wait_for_success(|| lab.try_arpanet2("node3", "status --check"));
+    lab.expect_findings("node3", 0, &["0.2 via node1"]);
+    let why = lab.try_arpanet2("node1", "why 0.2 0.3");
+    assert!(!why.err.contains("address family"), "{why:?}");
+}
+
+#[arpanet_live::needs(root)]
+#[test]
+fn without_a_relay_nodes_of_two_families_explain_why_they_have_no_link() {
     let lab = start_lab(&[Dual, Dual, Ipv4, Ipv6]);
+    for host in ["node1", "node2"] {
+        lab.add_settings(host, "relay = false");
+    }
     lab.arpanet2("node1", "boot 0.1 Apples");
     lab.arpanet2("node2", &format!("server 0.2 Apples 0.1 ::ffff:{SEED}"));
     lab.arpanet2("node3", &format!("client 0.3 Apples 0.1 {SEED}"));

@@ -25,6 +25,7 @@ fn passes_in_a_virtual_machine() {
         &[
             "cluster::reset_restores_the_host::with_gossip",
             "ipv6::ipv6_only_hosts_form_a_cluster_and_resume_it",
+            "relays::the_kernel_takes_a_relay_for_a_cut_and_for_its_blocked_port",
         ],
         &[],
     );
@@ -65,6 +66,7 @@ fn run_in_virtual_machine(kernel_parameter: &str, names: &[&str], modules: &[&st
         .modules(modules.iter().copied())
         .program(&tests)
         .program(BINARY)
+        .program("/usr/bin/ip")
         .program("/usr/bin/ping")
         .program("/usr/bin/setpriv")
         .env("ARPANET_LIVE", "root,wireguard");

@@ -88,6 +88,7 @@ mod path_mtu;
 mod published_dns_port;
 mod published_ports;
 mod pull;
+mod relays;
 mod released;
 mod rename;
 mod roles;

@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::Cluster;
 use super::remote::Request;
 use crate::discovery::MemberState;
-use crate::overlay::PeerState;
+use crate::overlay::{PeerState, RelayedPath};
 use crate::{Error, ErrorKind, NodeAddr, Result};
 
 /// Time for a reply of a node whose last pings were lost.
@@ -43,9 +44,40 @@ impl Cluster {
     ///
     /// A node that does not respond has an error of [`NodeRuntime`](super::NodeRuntime), or [`ErrorKind::Timeout`].
     pub async fn disconnected_nodes_of_all(&self) -> BTreeMap<NodeAddr, Result<Vec<NodeAddr>>> {
+        self.ask_live_nodes(|| Request::DisconnectedNodes).await
+    }
+
+    /// Returns the peers that this node reaches through another member.
+    ///
+    /// # Errors
+    /// Those of [`Overlay::peers`](crate::Overlay::peers).
+    pub async fn relayed_nodes(&self) -> Result<BTreeMap<NodeAddr, RelayedPath>> {
+        let peers = self.overlay().peers().await?.into_iter();
+        let connected = peers.filter(|peer| peer.state == PeerState::Up);
+        Ok(connected
+            .filter_map(|peer| Some((peer.node, peer.relayed?)))
+            .collect())
+    }
+
+    /// Asks each [live node](Self::live_nodes) for its [`relayed_nodes`](Self::relayed_nodes), for up to 4 s. Omits those that do not respond.
+    pub async fn relayed_nodes_of_all(
+        &self,
+    ) -> BTreeMap<NodeAddr, BTreeMap<NodeAddr, RelayedPath>> {
+        let all = self
+            .ask_live_nodes(|| Request::RelayedNodes)
+            .await
+            .into_iter();
+        all.filter_map(|(node, result)| Some((node, result.ok()?)))
+            .collect()
+    }
+
+    async fn ask_live_nodes<T: DeserializeOwned>(
+        &self,
+        request: fn() -> Request,
+    ) -> BTreeMap<NodeAddr, Result<T>> {
         let calls = self.live_nodes().into_iter().map(|node| async move {
             let remote = self.on(node);
-            let call = remote.call_within(Request::DisconnectedNodes, CONNECT_TIMEOUT);
+            let call = remote.call_within(request(), CONNECT_TIMEOUT);
             let result = timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| {
                 let message = format!("node {node} did not respond within {CALL_TIMEOUT:?}");
                 Err(Error::new(ErrorKind::Timeout, message)

@@ -172,6 +172,18 @@ pub(crate) async fn render(State(state): State<NodeParts>) -> Result<String, Api
         "Connections and UDP flows that this node has forwarded, by public port and service",
         ingress_connections(cluster).await?,
     );
+    let relayed_bytes: Counter = Counter::default();
+    relayed_bytes.inc_by(
+        state
+            .overlay
+            .relay()
+            .map_or(0, |relay| relay.forwarded_bytes()),
+    );
+    registry.register(
+        "relayed_bytes",
+        "Bytes that this node has forwarded between other nodes",
+        relayed_bytes,
+    );
     register_applications(&mut registry, &problems::read_state(&state).await?);
     let mut text = String::new();
     encode(&mut text, &registry).map_err(|source| {

@@ -142,6 +142,8 @@ pub(crate) struct FamilyTable {
     local_node: NodeAddr,
     members: BTreeMap<NodeAddr, Member>,
     records: BTreeMap<(NodeAddr, RecordKey), Record>,
+    /// The pairs of other nodes that are known to have a relay.
+    pub(crate) relayed_pairs: BTreeSet<(NodeAddr, NodeAddr)>,
 }
 
 impl FamilyTable {
@@ -150,6 +152,7 @@ impl FamilyTable {
             local_node,
             members: BTreeMap::new(),
             records: BTreeMap::new(),
+            relayed_pairs: BTreeSet::new(),
         }
     }
 
@@ -175,7 +178,9 @@ impl FamilyTable {
 
     fn is_connected(&self, node: NodeAddr) -> bool {
         let member = self.members.get(&node);
-        member.is_some_and(|member| member.reachable && member.endpoint.is_some())
+        member.is_some_and(|member| {
+            member.reachable && (member.endpoint.is_some() || member.is_relayed)
+        })
     }
 
     fn has_dual_stack_peer(&self) -> bool {
@@ -183,10 +188,13 @@ impl FamilyTable {
         members.any(|node| self.is_connected(*node) && self.families(*node) == Some(Families::Both))
     }
 
-    /// Whether one node has only IPv4, and the other only IPv6. A working connection of this node, as through NAT64, overrides
+    /// Whether one node has only IPv4, and the other only IPv6. A working connection of this node, as through NAT64 or a relay, overrides
     /// the records.
     fn lack_common_family(&self, one: NodeAddr, other: NodeAddr) -> bool {
-        let has_connection = |from, to| from == self.local_node && self.is_connected(to);
+        let has_connection = |from, to| {
+            (from == self.local_node && self.is_connected(to))
+                || self.relayed_pairs.contains(&(from, to))
+        };
         !has_connection(one, other)
             && !has_connection(other, one)
             && matches!(
@@ -194,6 +202,16 @@ impl FamilyTable {
                 (Some(Families::Ipv4), Some(Families::Ipv6))
                     | (Some(Families::Ipv6), Some(Families::Ipv4))
             )
+    }
+
+    /// Whether some members have only IPv4, and others only IPv6.
+    pub(crate) fn is_mixed(&self) -> bool {
+        let exists = |families| {
+            self.members
+                .keys()
+                .any(|node| self.families(*node) == Some(families))
+        };
+        exists(Families::Ipv4) && exists(Families::Ipv6)
     }
 
     fn unroutable_members(&self) -> Vec<NodeAddr> {

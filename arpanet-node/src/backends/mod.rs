@@ -6,6 +6,7 @@ pub(crate) mod cluster_detection;
 pub(crate) mod consul;
 pub(crate) mod overlay;
 pub(crate) mod peer_search;
+pub(crate) mod relays;
 pub(crate) mod runtime;
 
 #[cfg(not(all(feature = "consul", feature = "weave")))]

@@ -132,13 +132,15 @@ impl PeerSearch {
         let deadline = Instant::now() + PEER_TIMEOUT;
         while Instant::now() < deadline {
             let members = self.gossip.members().await?;
-            if members
-                .iter()
-                .any(|member| member.reachable && self.is_at(member, endpoint))
-            {
+            if members.iter().any(|member| {
+                member.reachable && !member.is_relayed && self.is_at(member, endpoint)
+            }) {
                 return Ok(());
             }
-            for member in members.iter().filter(|member| !member.reachable) {
+            for member in members
+                .iter()
+                .filter(|member| !member.reachable || member.is_relayed)
+            {
                 self.solicit(member.node, &[endpoint]).await;
             }
             sleep(MIN_INTERVAL / 2).await;
@@ -180,7 +182,7 @@ impl PeerSearch {
             self.store_addresses(&members).await;
             let missing: Vec<NodeAddr> = members
                 .values()
-                .filter(|member| !member.reachable)
+                .filter(|member| !member.reachable || member.is_relayed)
                 .map(|member| member.node)
                 .collect();
             if missing.is_empty() {
@@ -188,7 +190,8 @@ impl PeerSearch {
                 watch.ready().await;
                 continue;
             }
-            let is_minority = 2 * missing.len() >= members.len();
+            let unreachable = members.values().filter(|member| !member.reachable);
+            let is_minority = 2 * unreachable.count() >= members.len();
             let missing = missing
                 .into_iter()
                 .sample(&mut rand::rng(), MEMBERS_PER_ROUND);

@@ -1,4 +1,4 @@
-//! The settings in `config.toml` for networks without a subnet.
+//! The settings in `config.toml` for networks without a subnet, and for relays.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use toml::Table;
 
 use crate::config::file;
 
-pub(crate) const KEYS: [&str; 2] = ["subnet_pool", "subnet_size"];
+pub(crate) const KEYS: [&str; 3] = ["subnet_pool", "subnet_size", "relay"];
 
 /// The settings of this host for networks. They are in the same file as those of [`HostConfig`](crate::HostConfig).
 #[derive(Debug, Clone, Default)]
@@ -16,6 +16,8 @@ pub(crate) const KEYS: [&str; 2] = ["subnet_pool", "subnet_size"];
 pub struct NetworkConfig {
     /// The addresses for networks without a subnet: the keys `subnet_pool` and `subnet_size`.
     pub subnet_pool: SubnetPool,
+    /// Whether this node forwards packets between members that have no direct path. The default is `true`.
+    pub relay: Option<bool>,
 }
 
 impl NetworkConfig {
@@ -33,7 +35,7 @@ impl NetworkConfig {
 
     /// Converts normalized settings.
     pub(crate) fn from_settings(settings: &Table) -> Result<Self> {
-        let [ranges, size] = KEYS.map(|key| settings.get(key).cloned());
+        let [ranges, size, relay] = KEYS.map(|key| settings.get(key).cloned());
         let default = SubnetPool::default();
         let ranges = ranges.and_then(|ranges| ranges.try_into().ok());
         let size = size.and_then(|size| size.try_into().ok());
@@ -41,6 +43,9 @@ impl NetworkConfig {
             ranges.unwrap_or_else(|| default.ranges().to_vec()),
             size.unwrap_or(default.prefix_len()),
         )?;
-        Ok(Self { subnet_pool })
+        Ok(Self {
+            subnet_pool,
+            relay: relay.and_then(|value| value.as_bool()),
+        })
     }
 }

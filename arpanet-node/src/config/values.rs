@@ -13,7 +13,7 @@ use self::ValueType::{
 use crate::dns::resolv_conf::DNS_PORT;
 
 /// All keys, in the order of the template.
-pub(super) const KEYS: [(&str, ValueType); 32] = [
+pub(super) const KEYS: [(&str, ValueType); 33] = [
     ("state_dir", Path),
     ("run_dir", Path),
     ("name", Text),
@@ -33,6 +33,7 @@ pub(super) const KEYS: [(&str, ValueType); 32] = [
     ("overlay", Choice(&["wireguard", "weave"])),
     ("tunnel", Choice(&["auto", "kernel", "user"])),
     ("tunnel_port", Port),
+    ("relay", Boolean),
     ("weaver", Path),
     ("weave_image", Text),
     ("discovery", Choice(&["gossip", "consul"])),

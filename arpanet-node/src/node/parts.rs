@@ -23,6 +23,7 @@ use crate::backends::cluster_detection::detection_time;
 use crate::backends::consul::{ConsulSetup, ConsulSubsystem};
 use crate::backends::overlay::{OverlayParts, OverlayStatus};
 use crate::backends::peer_search::PeerSearch;
+use crate::backends::relays::RelaySubsystem;
 use crate::config::settings::OverlayKind;
 use crate::dns::ClusterDns;
 use crate::docker::api::DockerApiSubsystem;
@@ -109,6 +110,15 @@ impl NodeParts {
             cluster = cluster.prober(prober);
         }
 
+        // The other subsystems can wait for members that only a relay reaches.
+        if let Some((search, relay)) = peer_search.as_ref().zip(overlay.status.relay()) {
+            let gossip = Arc::clone(&search.gossip);
+            cluster = cluster.subsystem(Arc::new(RelaySubsystem::new(
+                settings.node.address,
+                gossip,
+                relay,
+            )));
+        }
         let router = overlay.router;
         let host_network = Arc::new(HostNetworkSubsystem::new(Arc::clone(&router), is_new));
         cluster = cluster.subsystem(Arc::clone(&host_network) as _);

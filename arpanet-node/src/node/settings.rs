@@ -69,7 +69,7 @@ impl ResolvedSettings {
             subnet_pool: plan.networks.subnet_pool.clone(),
             overlay: match &plan.layers.overlay {
                 Some(overlay) => OverlaySettings::Custom(overlay.clone(), settings.port),
-                None => OverlaySettings::new(config, settings)?,
+                None => OverlaySettings::new(config, &plan.networks, settings)?,
             },
             docker: helper.map(|helper| DockerSettings {
                 engine: config.docker_config(),

@@ -99,6 +99,7 @@ export interface Details {
   nodes: NodeDetails[];
   stopped_nodes: NodeDetails[];
   disconnected_nodes: string[];
+  relayed_nodes?: Record<string, RelayedPath>;
   downtimes_s: Record<string, number>;
   networks: NetworkDetails[];
   ingress: IngressPort[];
@@ -111,9 +112,14 @@ export interface Details {
   }[];
 }
 
+export interface RelayedPath {
+  relay_name: string;
+}
+
 export interface NodeLinks {
   node: string;
   disconnected: string[];
+  relayed?: Record<string, RelayedPath>;
   error?: ErrorReport | null;
 }
 

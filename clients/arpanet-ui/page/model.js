@@ -15,6 +15,7 @@ import { path } from "./routes.js";
  * @property {boolean} isUp
  * @property {boolean} isCurrent Whether the state of its containers and its load are known.
  * @property {Set<Node>} disconnected The nodes that are up, and have no link to it.
+ * @property {Map<string, string>} relays The name of the relay, by the address of each node to which it has no direct path.
  * @property {ErrorReport | null} [callError] The reason if it does not report its links and containers.
  * @property {Container[]} containers
  */
@@ -95,14 +96,17 @@ function buildNodes(state, details) {
       isUp,
       isCurrent: isUp && !details.disconnected_nodes.includes(address),
       disconnected: new Set(),
+      relays: new Map(),
       containers: [],
     });
   }
   const others = (state.links ?? []).filter((links) => links.node !== details.node.address);
-  for (const links of [...others, { node: details.node.address, disconnected: details.disconnected_nodes, error: null }]) {
+  const own = { node: details.node.address, disconnected: details.disconnected_nodes, relayed: details.relayed_nodes, error: null };
+  for (const links of [...others, own]) {
     const node = nodeAt.get(links.node);
     if (!node?.isUp) continue;
     node.callError = links.error;
+    for (const [address, { relay_name }] of Object.entries(links.relayed ?? {})) node.relays.set(address, relay_name);
     for (const peer of links.disconnected.map((address) => nodeAt.get(address))) {
       if (!peer?.isUp) continue;
       node.disconnected.add(peer);

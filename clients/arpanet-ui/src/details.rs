@@ -7,6 +7,7 @@ use arpanet_client::{
     ListedIngress, ListedNode, NetworkDetails, NodeClient, NodeDetails, NodeSummary, StackInfo,
     display_version,
 };
+use arpanet_core::overlay::RelayedPath;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use serde::Serialize;
 
@@ -20,6 +21,7 @@ pub(crate) struct Details {
     nodes: Vec<NodeDetails>,
     stopped_nodes: Vec<ListedNode>,
     disconnected_nodes: Vec<NodeAddr>,
+    relayed_nodes: BTreeMap<NodeAddr, RelayedPath>,
     downtimes_s: BTreeMap<NodeAddr, u64>,
     networks: Vec<NetworkDetails>,
     ingress: Vec<ListedIngress>,
@@ -63,6 +65,7 @@ impl Details {
             nodes,
             stopped_nodes: details.stopped_nodes,
             disconnected_nodes: details.disconnected_nodes,
+            relayed_nodes: details.relayed_nodes,
             downtimes_s: details.downtimes_s,
             networks,
             ingress,

@@ -127,7 +127,11 @@ impl Feed {
         let mut earlier = Vec::new();
         loop {
             let links = self.agent.links().await?;
-            let broken = Vec::from_iter(links.iter().map(|it| it.disconnected.clone()));
+            let broken = Vec::from_iter(
+                links
+                    .iter()
+                    .map(|it| (it.disconnected.clone(), it.relayed.clone())),
+            );
             // The problems include the links.
             if std::mem::replace(&mut earlier, broken) != earlier {
                 self.any_change.notify_one();

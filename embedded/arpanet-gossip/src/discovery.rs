@@ -119,6 +119,33 @@ impl GossipDiscovery {
             .call(|engine, now| engine.set_unroutable_members(now, members))
     }
 
+    /// Lets the running node use relays, until it stops; see [`GossipEngine::enable_relays`].
+    ///
+    /// # Errors
+    /// [`Unavailable`](ErrorKind::Unavailable) while gossip is not running.
+    pub fn enable_relays(&self) -> Result<()> {
+        self.running()?
+            .driver
+            .call(|engine, _| engine.enable_relays())
+    }
+
+    /// See [`GossipEngine::relay_key`]. Returns `None` while gossip is not running, too.
+    #[must_use]
+    pub fn relay_key(&self, node: NodeAddr) -> Option<Secret<32>> {
+        self.running()
+            .ok()?
+            .driver
+            .call(|engine, _| engine.relay_key(node))
+            .ok()?
+    }
+
+    /// See [`GossipEngine::probe`]. Does nothing while gossip is not running.
+    pub fn probe(&self, node: NodeAddr) {
+        if let Ok(running) = self.running() {
+            let _ = running.driver.call(|engine, now| engine.probe(now, node));
+        }
+    }
+
     fn running_slot(&self) -> MutexGuard<'_, Option<Arc<RunningGossip>>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }

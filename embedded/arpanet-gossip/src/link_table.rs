@@ -20,8 +20,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::admission::Secret;
 use arpanet_core::roster::{ClusterId, NodePublicKey};
 use ed25519_dalek::SigningKey;
+use hkdf::Hkdf;
+use sha2::Sha256;
 use zeroize::Zeroizing;
 
 use crate::link::{LinkKey, LinkToken, MAC_LENGTH, NodeId, diffie_hellman};
@@ -194,6 +197,18 @@ impl LinkTable {
             .or_insert_with(|| PeerLinks::new(peer_id.public_key));
         peer.shared_secret = Some(shared_secret.clone());
         Some((peer, shared_secret))
+    }
+
+    /// Derives the key for the frames between this node and a relay. Both get the same one.
+    pub(crate) fn relay_key(&mut self, peer_id: &NodeId) -> Option<Secret<32>> {
+        let (_, shared_secret) = self.get_or_insert(peer_id)?;
+        let mut key = Zeroizing::new([0; 32]);
+        let derivation =
+            Hkdf::<Sha256>::new(Some(self.cluster.as_bytes()), shared_secret.as_slice());
+        derivation
+            .expand(b"arpanet2 relay v1", key.as_mut_slice())
+            .ok()?;
+        Some(Secret::from_bytes(*key))
     }
 
     /// Returns when the link to this peer was made, if there is one.

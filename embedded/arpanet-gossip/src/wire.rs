@@ -26,7 +26,7 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 20 * 1024;
 pub(crate) const MAX_RESPONSE_DATAGRAMS: usize = 32;
 
 /// The number of variants of [`Packet`].
-const PACKET_TYPES: u8 = 10;
+const PACKET_TYPES: u8 = 11;
 
 /// A packet. A datagram contains one or more.
 #[derive(Debug, Serialize, Deserialize)]
@@ -63,6 +63,8 @@ pub(crate) enum Packet {
     PathChallenge { number: u64 },
     /// Answers a `PathChallenge`. May be sent from any address.
     PathResponse { number: u64 },
+    /// The addresses at which other members see the sender. Sent through a relay, to find a direct path.
+    Addresses(Vec<SocketAddr>),
 }
 
 /// A message between engines.

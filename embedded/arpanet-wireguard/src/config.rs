@@ -42,6 +42,9 @@ pub struct WireGuardConfig {
     /// MTU of the underlay, in bytes. Default: the MTU of the link to other nodes.
     #[serde(default)]
     pub underlay_mtu: Option<u16>,
+    /// Whether the node forwards no packets between other members. It still uses [relays](crate::Relay) itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_to_relay: bool,
 }
 
 impl WireGuardConfig {
@@ -53,6 +56,7 @@ impl WireGuardConfig {
             tunnel: TunnelKind::Auto,
             tunnel_port: None,
             underlay_mtu: None,
+            refuses_to_relay: false,
         }
     }
 

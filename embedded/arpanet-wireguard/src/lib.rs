@@ -4,6 +4,7 @@
 mod announcement;
 mod config;
 mod descriptor_store;
+mod paths;
 mod preflight;
 mod running;
 mod shared_port;
@@ -15,4 +16,5 @@ pub use arpanet_router::{RouterConfig, UNDERLAY_MARK};
 pub use config::{TunnelKind, WireGuardConfig, default_tunnel_port};
 pub use descriptor_store::{DescriptorGuard, DescriptorStore};
 pub use transport::{WireGuardOverlay, WireGuardTransport};
+pub use tunnel::relay::Relay;
 pub use tunnel_factory::{LaunchedTunnel, RecordingTunnelFactory, TunnelFactory, TunnelSpec};

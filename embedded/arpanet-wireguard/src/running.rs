@@ -1,28 +1,28 @@
 //! The running overlay: keeps the peers of the router and the tunnel in sync, and reports their status.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arpanet_core::admission::Membership;
 use arpanet_core::overlay::{Announcement, PeerSpec, PeerState, PeerStatus};
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_macros::async_impl;
 use arpanet_router::{PeerMonitor, Router, RunningTransport, client_prefix};
-use tokio::sync::Mutex;
-use tokio::time::{Instant, interval_at};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use crate::announcement::TunnelAnnouncement;
 use crate::descriptor_store::DescriptorStore;
+use crate::paths::{ConnectedPeer, Paths};
 use crate::shared_port::SharedUdpPort;
 use crate::transport::TUNNEL_LINK;
-use crate::tunnel::{PeerConfig, PublicKey, Tunnel, is_kernel_device, remove_kernel_device};
+use crate::tunnel::relay::is_loopback_endpoint;
+use crate::tunnel::{PeerConfig, PublicKey, is_kernel_device, remove_kernel_device};
 use crate::tunnel_factory::LaunchedTunnel;
-
-/// Interval of handshakes while a caller waits for a peer.
-const HANDSHAKE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time after a launch until the peers of a previous process are removed, unless they have been configured again.
 const STALE_PEER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,22 +33,21 @@ pub struct RunningWireGuard {
     membership: Membership,
     announcement: Announcement,
     router: Router,
-    tunnel: Arc<dyn Tunnel>,
+    paths: Arc<Paths>,
+    path_task: JoinHandle<()>,
     shared_port: Arc<SharedUdpPort>,
-    peers: PeerMonitor<ConnectedPeer>,
-    /// Serializes changes to the set of peers.
-    peer_changes: Mutex<()>,
+    /// Whether the tunnel has another port than gossip.
+    has_own_port: bool,
     /// When the peers of a previous process are removed.
     stale_peer_deadline: Instant,
     has_removed_stale_peers: AtomicBool,
     store: Arc<dyn DescriptorStore>,
 }
 
-/// Configuration of a peer.
-#[derive(Debug, Clone)]
-pub(crate) struct ConnectedPeer {
-    key: PublicKey,
-    endpoint: Option<SocketAddr>,
+impl Drop for RunningWireGuard {
+    fn drop(&mut self) {
+        self.path_task.abort();
+    }
 }
 
 impl RunningWireGuard {
@@ -65,14 +64,19 @@ impl RunningWireGuard {
             key: tunnel.public_key,
             port: tunnel.port,
         };
+        let paths = Arc::new(Paths::new(
+            tunnel.tunnel,
+            peers,
+            Arc::clone(&shared_port.relay),
+        ));
         Self {
             membership,
             announcement: announced.encode(),
             router,
-            tunnel: tunnel.tunnel,
+            path_task: spawn_boxed(Arc::clone(&paths).run()),
+            paths,
             shared_port,
-            peers,
-            peer_changes: Mutex::default(),
+            has_own_port: tunnel.port.is_some(),
             stale_peer_deadline: Instant::now() + STALE_PEER_TIMEOUT,
             has_removed_stale_peers: AtomicBool::new(false),
             store,
@@ -83,7 +87,7 @@ impl RunningWireGuard {
     fn check_key_is_free(&self, node: NodeAddr, key: PublicKey) -> Result<()> {
         let local = self.membership.local_node.node;
         let is_own = TunnelAnnouncement::decode(local, &self.announcement)?.key == key;
-        let mut peers = self.peers.all().into_iter();
+        let mut peers = self.paths.peers.all().into_iter();
         let holder = peers
             .find_map(|(other, (peer, _))| (other != node && peer.key == key).then_some(other));
         match holder.or(is_own.then_some(local)) {
@@ -105,14 +109,14 @@ impl RunningWireGuard {
         {
             return;
         }
-        let _guard = self.peer_changes.lock().await;
-        let configured_keys = self.peers.all().into_values();
+        let _guard = self.paths.peer_changes.lock().await;
+        let configured_keys = self.paths.peers.all().into_values();
         let configured_keys: BTreeSet<PublicKey> =
             configured_keys.map(|(peer, _)| peer.key).collect();
-        let mut stale_peers = self.tunnel.peers();
+        let mut stale_peers = self.paths.tunnel.peers();
         stale_peers.retain(|status| !configured_keys.contains(&status.public_key));
         for stale_peer in stale_peers {
-            if let Err(error) = self.tunnel.remove_peer(&stale_peer.public_key) {
+            if let Err(error) = self.paths.tunnel.remove_peer(&stale_peer.public_key) {
                 tracing::warn!(%error, "a peer of a previous process could not be removed");
             }
         }
@@ -144,55 +148,68 @@ impl RunningTransport for RunningWireGuard {
         }
         let key = announced.key;
         let endpoint = spec.endpoint.map(|node| announced.tunnel_endpoint(node));
-        let _guard = self.peer_changes.lock().await;
+        let _guard = self.paths.peer_changes.lock().await;
         self.check_key_is_free(spec.node, key)?;
         let addresses: BTreeSet<Ipv4Addr> =
             self.router.set_peer(spec.node, &spec.allowed_ips).await?;
-        let previous = self.peers.get(spec.node);
+        let previous = self.paths.peers.get(spec.node);
         if let Some(previous_peer) = previous
             .as_ref()
             .filter(|previous_peer| previous_peer.key != key)
         {
-            self.tunnel.remove_peer(&previous_peer.key)?;
+            self.paths.tunnel.remove_peer(&previous_peer.key)?;
         }
         let allowed = addresses.into_iter().map(Into::into);
-        let allowed = allowed.chain(client_prefix(spec.node)).collect();
-        self.tunnel
-            .set_peer(PeerConfig::new(key, endpoint, allowed))?;
+        let allowed = Vec::from_iter(allowed.chain(client_prefix(spec.node)));
+        let peer = ConnectedPeer {
+            node: spec.node,
+            key,
+            endpoint,
+            allowed_ips: allowed.as_slice().into(),
+            has_own_port: self.has_own_port || announced.port.is_some(),
+        };
+        let new_endpoint = endpoint.filter(|_| !self.paths.keeps_endpoint(spec.node, key));
+        self.paths
+            .tunnel
+            .set_peer(PeerConfig::new(key, new_endpoint, allowed))?;
         let is_new = previous.as_ref().is_none_or(|previous_peer| {
             previous_peer.key != key || previous_peer.endpoint != endpoint
         });
-        self.peers.set(spec.node, ConnectedPeer { key, endpoint });
+        self.paths.peers.set(spec.node, peer);
+        if is_new && self.paths.relay.is_in_use() {
+            self.paths.relay.paths_changed.notify_one();
+        }
         if is_new {
             // The peer may not know this node's key yet. In that case, the handshake that it starts later will succeed.
-            self.tunnel.start_handshake(&key)?;
+            self.paths.tunnel.start_handshake(&key)?;
         }
         Ok(())
     }
 
     async fn reconnect(&self, node: NodeAddr) -> Result<()> {
-        match self.peers.get(node) {
-            Some(peer) => self.tunnel.start_handshake(&peer.key),
+        match self.paths.peers.get(node) {
+            Some(peer) => self.paths.tunnel.start_handshake(&peer.key),
             None => Ok(()),
         }
     }
 
     async fn remove_peer(&self, node: NodeAddr) -> Result<()> {
-        let _guard = self.peer_changes.lock().await;
-        if let Some(peer) = self.peers.remove(node) {
-            self.tunnel.remove_peer(&peer.key)?;
+        let _guard = self.paths.peer_changes.lock().await;
+        if let Some(peer) = self.paths.peers.remove(node) {
+            self.paths.tunnel.remove_peer(&peer.key)?;
         }
         self.router.remove_peer(node).await
     }
 
     async fn peers(&self) -> Vec<PeerStatus> {
         let tunnel_peers: BTreeMap<PublicKey, _> = self
+            .paths
             .tunnel
             .peers()
             .into_iter()
             .map(|status| (status.public_key, status))
             .collect();
-        let peers = self.peers.all().into_iter();
+        let peers = self.paths.peers.all().into_iter();
         peers
             .map(|(node, (peer, ping_status))| {
                 let tunnel_status = tunnel_peers.get(&peer.key);
@@ -204,9 +221,13 @@ impl RunningTransport for RunningWireGuard {
                     PeerState::Connecting
                 };
                 let mut status = PeerStatus::new(node, state);
-                status.endpoint = tunnel_status
-                    .and_then(|status| status.endpoint)
+                let current = tunnel_status.and_then(|status| status.endpoint);
+                status.endpoint = current
+                    .filter(|at| !is_loopback_endpoint(*at))
                     .or(peer.endpoint);
+                if current.is_some_and(is_loopback_endpoint) {
+                    status.relayed = self.paths.relay.path_to(node);
+                }
                 status.last_handshake = last_handshake;
                 status.loss_percent = ping_status.loss_percent();
                 status.round_trip = ping_status.round_trip().filter(|_| is_up);
@@ -216,23 +237,18 @@ impl RunningTransport for RunningWireGuard {
     }
 
     async fn wait_reachable(&self, node: NodeAddr, timeout: Duration) -> Result<()> {
-        let key = self.peers.require(node)?.key;
-        let handshakes = async {
-            let mut retry_ticks = interval_at(
-                Instant::now() + HANDSHAKE_RETRY_INTERVAL,
-                HANDSHAKE_RETRY_INTERVAL,
-            );
-            loop {
-                retry_ticks.tick().await;
-                if let Err(error) = self.tunnel.start_handshake(&key) {
-                    return error;
-                }
-            }
-        };
-        if self.peers.wait_for_reply(node, timeout, handshakes).await? {
+        let key = self.paths.peers.require(node)?.key;
+        let handshakes = self.paths.repeat_handshakes(key);
+        if self
+            .paths
+            .peers
+            .wait_for_reply(node, timeout, handshakes)
+            .await?
+        {
             return Ok(());
         }
         let status = self
+            .paths
             .tunnel
             .peers()
             .into_iter()
@@ -240,6 +256,7 @@ impl RunningTransport for RunningWireGuard {
         let endpoint = status
             .as_ref()
             .and_then(|status| status.endpoint)
+            .filter(|at| !is_loopback_endpoint(*at))
             .map_or_else(
                 || "an unknown endpoint".to_owned(),
                 |endpoint| endpoint.to_string(),
@@ -265,21 +282,27 @@ impl RunningTransport for RunningWireGuard {
     }
 
     async fn run_maintenance(&self) {
-        for (peer, ping_status) in self.peers.ping_all().await {
+        let silent = self.paths.peers.ping_all().await;
+        self.paths
+            .relay
+            .report_silence(silent.iter().map(|(peer, _)| peer.node));
+        for (peer, ping_status) in silent {
             if ping_status.should_reconnect() {
                 // The peer may have lost the session. Without a new handshake, this would be detected only after 15 s.
-                let _ = self.tunnel.start_handshake(&peer.key);
+                let _ = self.paths.tunnel.start_handshake(&peer.key);
             }
         }
         self.remove_stale_peers().await;
     }
 
     async fn stop(&self) -> Result<()> {
+        self.path_task.abort();
+        self.paths.relay.stop();
         self.shared_port.set(None);
         if self.store.is_kept() && is_kernel_device(self.router.namespace(), TUNNEL_LINK).await? {
             return Ok(());
         }
-        let tunnel = Arc::clone(&self.tunnel);
+        let tunnel = Arc::clone(&self.paths.tunnel);
         // It waits for threads.
         let stopped = tokio::task::spawn_blocking(move || tunnel.stop())
             .await

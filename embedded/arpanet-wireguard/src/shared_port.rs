@@ -3,20 +3,25 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use arpanet_core::transport::relayed_node;
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
 use arpanet_macros::async_impl;
 use bytes::Bytes;
 use tokio::sync::watch;
 
+use crate::tunnel::relay::Relay;
+
 /// Sends and receives datagrams on the overlay's UDP port, whichever tunnel runs at the moment.
 #[derive(Debug)]
 pub(crate) struct SharedUdpPort {
     current: watch::Sender<Option<Arc<dyn DatagramTransport>>>,
+    pub(crate) relay: Arc<Relay>,
 }
 
 impl SharedUdpPort {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(relay: Relay) -> Self {
         Self {
+            relay: Arc::new(relay),
             current: watch::Sender::new(None),
         }
     }
@@ -29,6 +34,10 @@ impl SharedUdpPort {
 #[async_impl]
 impl DatagramTransport for SharedUdpPort {
     async fn send(&self, datagram: &[u8], to: SocketAddr) -> Result<()> {
+        if let Some(node) = relayed_node(to) {
+            self.relay.send(node, [datagram], &mut Vec::new());
+            return Ok(());
+        }
         let transport = self.current.borrow().clone();
         match transport {
             Some(transport) => transport.send(datagram, to).await,

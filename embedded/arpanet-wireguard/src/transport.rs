@@ -17,6 +17,7 @@ use crate::descriptor_store::{self, DescriptorStore, NoStore, SOCKETS};
 use crate::preflight;
 use crate::running::RunningWireGuard;
 use crate::shared_port::SharedUdpPort;
+use crate::tunnel::relay::Relay;
 use crate::tunnel::{is_kernel_device, remove_kernel_device, tunnel_mtu};
 use crate::tunnel_factory::{ProbedTunnelKind, TunnelFactory, TunnelSpec};
 
@@ -44,9 +45,9 @@ impl WireGuardTransport {
     pub fn with_tunnels(mut config: WireGuardConfig, tunnels: Arc<dyn TunnelFactory>) -> Self {
         config.router.tunnel_port = Some(config.kernel_port());
         Self {
+            shared_port: Arc::new(SharedUdpPort::new(Relay::new(!config.refuses_to_relay))),
             config,
             tunnels,
-            shared_port: Arc::new(SharedUdpPort::new()),
             active_kind: Mutex::default(),
             store: Arc::new(NoStore),
         }
@@ -93,6 +94,12 @@ impl WireGuardTransport {
             .active_kind
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the relay, which survives launches. It works only with the built-in tunnels.
+    #[must_use]
+    pub fn relay(&self) -> Arc<Relay> {
+        Arc::clone(&self.shared_port.relay)
     }
 
     /// Returns a transport for other datagrams on the overlay's UDP port. They must begin with
@@ -178,7 +185,7 @@ impl PacketTransport for WireGuardTransport {
             more_sockets,
             store: Arc::clone(&self.store),
         });
-        let tunnel = tunnel.await?;
+        let mut tunnel = tunnel.await?;
         router.enable_uplink().await?;
         let kind = match is_kernel_device(router.namespace(), TUNNEL_LINK).await? {
             true => TunnelKind::Kernel,
@@ -190,6 +197,12 @@ impl PacketTransport for WireGuardTransport {
             .unwrap_or_else(PoisonError::into_inner) = Some(kind);
         let peers = PeerMonitor::new(context.host.namespace())?;
         let shared_port = Arc::clone(&self.shared_port);
+        if let Some(port) = tunnel.relay_port.take() {
+            let ports = Vec::from_iter([self.config.router.port].into_iter().chain(tunnel.port));
+            shared_port
+                .relay
+                .start(node, port, context.host.namespace().clone(), ports);
+        }
         Ok(RunningWireGuard::new(
             context.membership,
             router,

@@ -10,11 +10,11 @@ use arpanet_macros::async_impl;
 use arpanet_netlink::Namespace;
 use arpanet_router::UNDERLAY_MARK;
 use async_trait::async_trait;
-use nix::sys::socket::{setsockopt, sockopt};
 
 use crate::config::TunnelKind;
 use crate::descriptor_store::DescriptorStore;
 use crate::preflight;
+use crate::tunnel::relay::RelayPort;
 use crate::tunnel::{
     DedicatedUdpPort, KernelTunnel, KernelTunnelConfig, PrivateKey, PublicKey, RecordingTunnel,
     Tunnel, UserspaceTunnel, UserspaceTunnelConfig, create_device, kernel_has_wireguard,
@@ -33,6 +33,7 @@ pub struct LaunchedTunnel {
     pub port: Option<u16>,
     /// Sends and receives other datagrams on the overlay's port.
     pub datagram_transport: Option<Arc<dyn DatagramTransport>>,
+    pub(crate) relay_port: Option<Arc<RelayPort>>,
 }
 
 impl LaunchedTunnel {
@@ -44,6 +45,7 @@ impl LaunchedTunnel {
             public_key,
             port: None,
             datagram_transport: None,
+            relay_port: None,
         }
     }
 
@@ -209,14 +211,19 @@ async fn launch_in_userspace(spec: TunnelSpec) -> Result<LaunchedTunnel> {
     let config = spec.into_userspace_config()?;
     let tunnel = UserspaceTunnel::launch(config)?;
     let (key, transport) = (tunnel.public_key(), tunnel.demux_channel());
-    Ok(LaunchedTunnel::new(Arc::new(tunnel), key).datagram_transport(Arc::new(transport)))
+    let relay_port = Some(Arc::new(tunnel.relay_port()?));
+    let launched =
+        LaunchedTunnel::new(Arc::new(tunnel), key).datagram_transport(Arc::new(transport));
+    Ok(LaunchedTunnel {
+        relay_port,
+        ..launched
+    })
 }
 
 /// Starts a tunnel in the kernel. It works while no agent runs, and needs its own UDP port.
 async fn launch_in_kernel(spec: TunnelSpec) -> Result<LaunchedTunnel> {
-    // The previous process can have had a tunnel in userspace, whose socket joins datagrams.
+    // The previous process can have had a tunnel in userspace.
     drop((spec.more_sockets, spec.store.take("wireguard/")));
-    let _ = setsockopt(&spec.socket, sockopt::UdpGroSegment, &false);
     let port = spec.kernel_port;
     let config = KernelTunnelConfig::new(spec.host, spec.router, spec.owner, port)
         .device(spec.device)
@@ -224,10 +231,15 @@ async fn launch_in_kernel(spec: TunnelSpec) -> Result<LaunchedTunnel> {
         .mtu(spec.mtu);
     let tunnel = KernelTunnel::launch(config).await?;
     let key = tunnel.public_key();
-    let transport = DedicatedUdpPort::new(spec.socket)?.ipv6_source(spec.ipv6_source);
-    Ok(LaunchedTunnel::new(Arc::new(tunnel), key)
+    let transport = DedicatedUdpPort::with_ipv6_source(spec.socket, spec.ipv6_source)?;
+    let relay_port = Some(Arc::new(transport.relay_port()?));
+    let launched = LaunchedTunnel::new(Arc::new(tunnel), key)
         .port(port)
-        .datagram_transport(Arc::new(transport)))
+        .datagram_transport(Arc::new(transport));
+    Ok(LaunchedTunnel {
+        relay_port,
+        ..launched
+    })
 }
 
 /// Creates tunnels that record their calls, for tests. The device exists, but nothing reads from it.

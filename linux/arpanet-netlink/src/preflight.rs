@@ -1,5 +1,6 @@
 //! Finds addresses, routes and DNS servers of the host that conflict with the overlay's addresses.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -24,6 +25,8 @@ pub struct AddressConflict {
     pub subnet: Ipv4Net,
     /// Whether `subnet` is a system subnet, including those of plugins.
     pub is_system_subnet: bool,
+    /// The node with the same address, if the resource is a single address. It does not conflict with the rest of a system subnet.
+    pub node: Option<NodeAddr>,
 }
 
 /// A part of the host's network configuration that conflicts with the overlay.
@@ -46,6 +49,8 @@ pub enum ConflictingResource {
     },
     /// A DNS server that the host uses.
     Resolver(IpAddr),
+    /// The next hop of a route.
+    Gateway(Ipv4Addr),
     /// The address of another node on the underlay.
     Peer {
         /// The node.
@@ -70,6 +75,7 @@ impl fmt::Display for AddressConflict {
                 destination,
             } => write!(f, "this host's route to {destination}")?,
             ConflictingResource::Resolver(ip) => write!(f, "this host's DNS server {ip}")?,
+            ConflictingResource::Gateway(ip) => write!(f, "this host's gateway {ip}")?,
             ConflictingResource::Peer { node, ip } => {
                 write!(f, "the host address {ip} of node {node}")?
             }
@@ -79,6 +85,9 @@ impl fmt::Display for AddressConflict {
         }
         let (subnet, ip) = (self.subnet, self.subnet.addr());
         f.write_str(" conflicts with the ")?;
+        if let Some(node) = self.node {
+            write!(f, "address of node {node} in the ")?;
+        }
         match SystemSubnet::containing(ip) {
             Some(SystemSubnet::Plugin(_)) => write!(f, "plugin subnet {subnet}"),
             Some(_) => write!(f, "system subnet {subnet}"),
@@ -92,11 +101,12 @@ impl From<AddressConflict> for Error {
     fn from(conflict: AddressConflict) -> Self {
         let is_resolver = matches!(conflict.resource, ConflictingResource::Resolver(_));
         let hint = match SystemSubnet::containing(conflict.subnet.addr()) {
+            _ if conflict.node.is_some() && is_resolver => {
+                "give that node another address, or configure another DNS server for this host, in /etc/resolv.conf"
+            }
+            _ if conflict.node.is_some() => "give that node another address",
             Some(SystemSubnet::Plugin(_)) => {
                 "move the plugin's containers to another subnet from 241 to 252; nodes that are not upgraded yet use all of these subnets"
-            }
-            Some(_) if is_resolver => {
-                "configure another DNS server for the host, in /etc/resolv.conf"
             }
             Some(_) => {
                 "arpanet2 uses 10.253.0.0 to 10.255.255.255 itself: change the addresses of this host's network, or narrow the route"
@@ -163,7 +173,20 @@ impl HostDestination {
             )
             .filter(|_| !is_ignored)
         });
-        addresses.chain(routes).collect()
+        // The host also sends to its gateway itself, as for DHCP. Outside of the system subnets, the route of its link covers that.
+        let foreign = host
+            .routes
+            .iter()
+            .filter(|route| !route.link.as_ref().is_some_and(is_own));
+        let gateways = BTreeSet::from_iter(
+            foreign
+                .filter_map(|route| route.via)
+                .filter(|ip| SystemSubnet::containing(*ip).is_some()),
+        );
+        let gateways = gateways
+            .into_iter()
+            .filter_map(|ip| Self::new(ConflictingResource::Gateway(ip), None, ip.into()));
+        addresses.chain(routes).chain(gateways).collect()
     }
 
     /// Describes a DNS server of the host. Returns `None` outside of 10.0.0.0/8.
@@ -197,6 +220,7 @@ impl HostDestination {
                 destination,
             } => format!("the route to {destination}"),
             ConflictingResource::Resolver(ip) => format!("the DNS server {ip}"),
+            ConflictingResource::Gateway(ip) => format!("the gateway {ip}"),
             ConflictingResource::Peer { ip, .. } => format!("the host address {ip}"),
         }
     }
@@ -207,15 +231,53 @@ impl HostDestination {
         self.prefix
     }
 
+    /// Whether it is one address of a system subnet, which the overlay can leave out.
+    fn is_single(&self, all: &[Self]) -> bool {
+        let is_server = |other: &Self| {
+            other.prefix == self.prefix
+                && matches!(
+                    other.resource,
+                    ConflictingResource::Resolver(_) | ConflictingResource::Gateway(_)
+                )
+        };
+        let is_whole = match &self.resource {
+            ConflictingResource::Address { address, .. } => address.prefix_len() == 32,
+            _ => self.prefix.prefix_len() == 32,
+        };
+        is_whole
+            && match SystemSubnet::containing(self.prefix.addr()) {
+                Some(SystemSubnet::Plugin(_)) => all.iter().any(is_server),
+                subnet => subnet.is_some(),
+            }
+    }
+
     /// Returns the conflicts with the prefixes that the cluster uses, at most one for each destination. Omits the route to an
-    /// address that has a conflict itself.
+    /// address that has a conflict itself, and single addresses in system subnets.
     #[must_use]
     pub fn conflicts(destinations: &[Self], used: &[Ipv4Net]) -> Vec<AddressConflict> {
+        Self::conflicts_with_nodes(destinations, used, |_| false)
+    }
+
+    /// Same as [`conflicts`](Self::conflicts), and also returns each single address whose node `exists`.
+    #[must_use]
+    pub fn conflicts_with_nodes(
+        destinations: &[Self],
+        used: &[Ipv4Net],
+        exists: impl Fn(NodeAddr) -> bool,
+    ) -> Vec<AddressConflict> {
         let mut addresses = Vec::new();
         let conflicts = destinations.iter().filter_map(|destination| {
             let prefix = destination.prefix;
             let overlaps = |other: &&Ipv4Net| other.contains(&prefix) || prefix.contains(*other);
             let subnet = *used.iter().find(overlaps)?;
+            let node = match destination.is_single(destinations) {
+                true => Some(
+                    NodeAddr::owner_of(prefix.addr())
+                        .filter(|(node, _)| exists(*node))?
+                        .0,
+                ),
+                false => None,
+            };
             match &destination.resource {
                 ConflictingResource::Address { link, .. } => addresses.push((link, prefix)),
                 ConflictingResource::Route {
@@ -232,6 +294,7 @@ impl HostDestination {
                 resource: destination.resource.clone(),
                 table: destination.table,
                 subnet,
+                node,
                 is_system_subnet: SystemSubnet::containing(subnet.addr()).is_some(),
             })
         });
@@ -248,6 +311,18 @@ pub fn find_conflicts(
     resolvers: &[IpAddr],
     own_links: &[&str],
 ) -> Vec<AddressConflict> {
+    find_conflicts_of(None, host, declared, resolvers, own_links)
+}
+
+/// Same as [`find_conflicts`], for a host that is this node.
+#[must_use]
+pub fn find_conflicts_of(
+    node: Option<NodeAddr>,
+    host: &HostSnapshot,
+    declared: &[AppNet],
+    resolvers: &[IpAddr],
+    own_links: &[&str],
+) -> Vec<AddressConflict> {
     let mut destinations = HostDestination::of_host(host, own_links);
     destinations.extend(
         resolvers
@@ -257,7 +332,7 @@ pub fn find_conflicts(
     );
     let declared = declared.iter().map(|network| network.cidr());
     let used: Vec<Ipv4Net> = node_range().into_iter().chain(declared).collect();
-    HostDestination::conflicts(&destinations, &used)
+    HostDestination::conflicts_with_nodes(&destinations, &used, |other| Some(other) == node)
 }
 
 impl Netlink {
@@ -394,14 +469,12 @@ mod tests {
     }
 
     #[test]
-    fn reports_a_resolver_in_a_system_subnet_with_a_hint() {
-        let conflict = find_conflicts(
-            &host("192.168.8.120/24"),
-            &[],
-            &["10.255.0.53".parse().unwrap()],
-            &[],
-        )
-        .remove(0);
+    fn a_resolver_in_a_system_subnet_excludes_only_its_node() {
+        let (host, resolvers) = (host("192.168.8.120/24"), ["10.255.0.53".parse().unwrap()]);
+        let conflicts =
+            |node: &str| find_conflicts_of(node.parse().ok(), &host, &[], &resolvers, &[]);
+        assert_eq!([conflicts(""), conflicts("0.52")], [[], []]);
+        let conflict = conflicts("0.53").remove(0);
         let error = Error::from(conflict);
         assert_eq!(error.kind(), ErrorKind::Conflict);
         assert!(

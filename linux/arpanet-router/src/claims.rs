@@ -70,7 +70,8 @@ impl RoutingState {
     pub(crate) fn conflicts(&self, node: NodeAddr, declared: &[AppNet]) -> Vec<AddressConflict> {
         let declared = declared.iter().map(|net| net.cidr());
         let used: Vec<Ipv4Net> = self.used_prefixes().chain(declared).collect();
-        HostDestination::conflicts(&self.host_destinations(node), &used)
+        let exists = |other| other == node || self.claim_inputs.peers.contains_key(&other);
+        HostDestination::conflicts_with_nodes(&self.host_destinations(node), &used, exists)
     }
 
     fn used_prefixes(&self) -> impl Iterator<Item = Ipv4Net> {

@@ -293,10 +293,14 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
         let host = self.host.netlink().map_err(&add_context)?;
         let mut resolvers = config.resolvers.clone();
         resolvers.retain(|ip| *ip != node.discovery());
-        let conflicts = host
-            .preflight(&config.networks, &resolvers, &own_links)
-            .await
-            .map_err(&add_context)?;
+        let snapshot = host.snapshot().await.map_err(&add_context)?;
+        let conflicts = arpanet_netlink::find_conflicts_of(
+            Some(node),
+            &snapshot,
+            &config.networks,
+            &resolvers,
+            &own_links,
+        );
         if let Some(conflict) = conflicts.into_iter().find(|_| !config.accepts_conflicts) {
             return Err(add_context(Error::from(conflict)));
         }

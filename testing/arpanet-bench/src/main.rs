@@ -1,7 +1,7 @@
 //! `arpanet-bench` measures arpanet2 and similar systems on the same hosts, which are network namespaces of this machine.
 //!
 //! [`Metric`] lists the measurements, and [`SystemKind`] the systems. [`Benchmark`] runs them. The result is a [`BenchmarkReport`], from which
-//! `table` and `chart` generate the documentation. `endpoint`, `ingress` and the subcommands have their own tables.
+//! `table` and `chart` generate the documentation. `endpoint`, `ingress`, `relay` and the subcommands have their own tables.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -21,6 +21,7 @@ mod labs;
 mod metric;
 mod output;
 mod page;
+mod relay;
 mod report;
 mod restarts;
 mod swarm;
@@ -33,12 +34,15 @@ mod weave_router;
 mod wireguard_go;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use arpanet_core::{Error, ErrorKind, Result};
 use clap::{Parser, Subcommand, ValueEnum};
 
 use self::benchmark::Benchmark;
 use self::endpoint::{EndpointBenchmark, Part, growth};
+use self::failure::Outcome;
+use self::lab_hosts::LabHosts;
 use self::labs::{Labs, with_labs};
 use self::metric::Metric;
 use self::output::{print_error, print_result, spinner};
@@ -74,6 +78,9 @@ struct Args {
     /// Compare ingress with HAProxy instead, which has its own table in performance.md
     #[arg(long, conflicts_with_all = ["redraw", "metrics", "systems", "endpoint"])]
     ingress: bool,
+    /// Compare a relayed path with the direct one instead, which has its own table in performance.md
+    #[arg(long, conflicts_with_all = ["redraw", "metrics", "systems", "endpoint", "ingress"])]
+    relay: bool,
     /// Number of samples for each result
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -115,16 +122,21 @@ async fn run(args: Args) -> Result<()> {
 }
 
 async fn compare_systems(args: Args) -> Result<()> {
-    if args.endpoint || args.ingress {
-        let table = with_labs(async |labs| match args.ingress {
-            true => measure_ingress(labs, args.rounds).await,
-            false => measure_endpoint(labs, &args).await,
+    if args.endpoint || args.ingress || args.relay {
+        let section = match (args.ingress, args.relay) {
+            (true, _) => "ingress",
+            (_, true) => "relay",
+            _ => "endpoint",
+        };
+        let table = with_labs(async |labs| match section {
+            "ingress" => measure_table(labs, args.rounds, ingress::measure).await,
+            "relay" => measure_table(labs, args.rounds, relay::measure).await,
+            _ => measure_endpoint(labs, &args).await,
         });
         let table = table.await?;
         if args.print {
             return print_result(&table);
         }
-        let section = if args.ingress { "ingress" } else { "endpoint" };
         return page::replace_section(&args.docs.join("performance.md"), section, &table);
     }
     let results = args.docs.join("benchmark.json");
@@ -190,11 +202,16 @@ async fn measure_growth(
     Ok(costs)
 }
 
-async fn measure_ingress(labs: &mut Labs, rounds: u16) -> Result<String> {
+/// Runs a measurement that has its own table, on hosts without Docker.
+async fn measure_table(
+    labs: &mut Labs,
+    rounds: u16,
+    measure: fn(&Arc<LabHosts>, &Machine, u16) -> Outcome<String>,
+) -> Result<String> {
     let machine = Machine::detect();
-    let _progress = spinner("measuring ingress");
+    let _progress = spinner("measuring");
     let hosts = labs.start_lab(false).await?;
-    let table = tokio::task::spawn_blocking(move || ingress::measure(&hosts, &machine, rounds));
+    let table = tokio::task::spawn_blocking(move || measure(&hosts, &machine, rounds));
     Ok(table.await??)
 }
 

@@ -14,6 +14,7 @@ use crate::config::{IpFamily, LabConfig};
 use crate::docker;
 use crate::error::file_error;
 use crate::host;
+use crate::nat::Nat;
 use crate::process::{self, StopMode};
 use crate::state::{HostState, LabState};
 use crate::switch;
@@ -46,6 +47,9 @@ pub struct HostStatus {
     /// The host's address families.
     #[serde(default)]
     pub family: IpFamily,
+    /// The NAT in front of the host.
+    #[serde(default)]
+    pub nat: Nat,
     /// Whether the host runs.
     pub running: bool,
     /// Whether the host is disconnected from all others.
@@ -123,6 +127,7 @@ impl Lab {
             state.hosts.insert(
                 name.clone(),
                 HostState {
+                    nat: Nat::None,
                     ip,
                     family: self.config.family,
                     init: None,
@@ -196,6 +201,9 @@ impl Lab {
             &switch::namespace_of(&init)?,
         )
         .await?;
+        if state.host(name)?.nat != Nat::None {
+            self.apply_nat(name, state.host(name)?)?;
+        }
         switch::apply_rules(&switch, state).await
     }
 
@@ -421,6 +429,27 @@ impl Lab {
             .await
     }
 
+    /// Puts a host behind NAT, or gives it a public address again. This ends its connections. Can be repeated.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`] if the host does not exist, [`ErrorKind::Unavailable`] without the program `nft`.
+    pub async fn set_nat(&self, name: &str, nat: Nat) -> Result<()> {
+        self.change_addresses(name, |host| host.nat = nat).await
+    }
+
+    fn apply_nat(&self, name: &str, host: &HostState) -> Result<()> {
+        let output = self.output(name, &["nft", &host.nat.rules(host.ip)])?;
+        if !output.status.success() {
+            let message = format!(
+                "could not set the NAT of {name}: {}",
+                String::from_utf8_lossy(&output.stderr).trim()
+            );
+            return Err(Error::new(ErrorKind::Unavailable, message)
+                .with_hint("install the package nftables"));
+        }
+        self.namespace(name)?.delete_connections(|_| true)
+    }
+
     async fn change_addresses(
         &self,
         name: &str,
@@ -432,6 +461,9 @@ impl Lab {
         let old = host.clone();
         change(host);
         if let Some(init) = host.running_init() {
+            if [old.nat, host.nat] != [Nat::None; 2] && (old.nat, old.ip) != (host.nat, host.ip) {
+                self.apply_nat(name, host)?;
+            }
             switch::readdress(&switch, name, &old, host, &switch::namespace_of(init)?).await?;
         }
         state.write(&self.config.directory)?;
@@ -449,6 +481,7 @@ impl Lab {
             ip: host.ip,
             ipv6: host.ipv6(),
             family: host.family,
+            nat: host.nat,
             running: host.running_init().is_some(),
             unplugged: host.unplugged,
             cut_from: state

@@ -13,6 +13,7 @@ use crate::config::IpFamily;
 use crate::docker::DockerVariant;
 use crate::error::file_error;
 use crate::lab::Protocol;
+use crate::nat::Nat;
 
 const FILE: &str = "lab.json";
 
@@ -40,6 +41,8 @@ pub(crate) struct HostState {
     pub(crate) ip: Ipv4Addr,
     #[serde(default)]
     pub(crate) family: IpFamily,
+    #[serde(default)]
+    pub(crate) nat: Nat,
     /// The host's init process. `None` while the host is powered off.
     pub(crate) init: Option<ProcessIdentity>,
     /// Whether the host is disconnected from all others.
@@ -50,6 +53,11 @@ pub(crate) struct HostState {
 impl HostState {
     pub(crate) fn ipv4(&self) -> Option<Ipv4Addr> {
         (self.family != IpFamily::Ipv6).then_some(self.ip)
+    }
+
+    /// Returns the IPv4 address at which other hosts see it.
+    pub(crate) fn public_ipv4(&self) -> Option<Ipv4Addr> {
+        self.ipv4().map(|ip| self.nat.public_ip(ip))
     }
 
     pub(crate) fn ipv6(&self) -> Option<Ipv6Addr> {

@@ -136,10 +136,15 @@ pub(crate) async fn readdress(
     }
     let (netlink, host_netlink) = (switch.netlink()?, host.netlink()?);
     // Must be first: the kernel deletes later addresses of a subnet together with its primary address.
-    if let Some(ip) = old.ipv4().filter(|ip| new.ipv4() != Some(*ip)) {
+    if let Some(ip) = old
+        .public_ipv4()
+        .filter(|ip| new.public_ipv4() != Some(*ip))
+    {
         netlink
             .delete_route(&Route::new(ip.into()).link(name))
             .await?;
+    }
+    if let Some(ip) = old.ipv4().filter(|ip| new.ipv4() != Some(*ip)) {
         host_netlink
             .delete_address(HOST_LINK, Ipv4Net::new_assert(ip, 24))
             .await?;
@@ -161,7 +166,7 @@ pub(crate) async fn apply_rules(switch: &Namespace, state: &LabState) -> Result<
         if host.init.is_some() {
             netlink.set_link_up(name, !host.unplugged).await?;
             // The kernel deletes the routes when the link goes down.
-            if let Some(ip) = host.ipv4().filter(|_| !host.unplugged) {
+            if let Some(ip) = host.public_ipv4().filter(|_| !host.unplugged) {
                 netlink.set_route(&Route::new(ip.into()).link(name)).await?;
             }
             if let Some(ip) = host.ipv6().filter(|_| !host.unplugged) {
@@ -196,7 +201,11 @@ fn drop_rules(state: &LabState) -> BTreeSet<Rule> {
     for (a, b) in &state.cuts {
         for (from, to) in [(a, b), (b, a)] {
             if let Some(host) = state.hosts.get(to) {
-                rules.insert(drop_packets().iif(from.as_str()).to(host.ip.into()));
+                rules.insert(
+                    drop_packets()
+                        .iif(from.as_str())
+                        .to(host.nat.public_ip(host.ip).into()),
+                );
             }
         }
     }
@@ -207,7 +216,11 @@ fn drop_rules(state: &LabState) -> BTreeSet<Rule> {
                 Protocol::Udp => 17,
             };
             rules.insert(drop_packets().iif(name.as_str()).ip_protocol(number));
-            rules.insert(drop_packets().to(host.ip.into()).ip_protocol(number));
+            rules.insert(
+                drop_packets()
+                    .to(host.nat.public_ip(host.ip).into())
+                    .ip_protocol(number),
+            );
         }
     }
     rules

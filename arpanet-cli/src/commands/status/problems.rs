@@ -8,7 +8,7 @@ use itertools::Itertools;
 /// Further problems of one kind are only counted.
 const MAX_PER_KIND: usize = 5;
 
-/// Returns the status, the problems that degrade the cluster, and the warnings about the placement of containers. Their hints have no backticks.
+/// Returns the status, the problems that degrade the cluster, and the warnings about placement and relays. Their hints have no backticks.
 pub(crate) async fn fetch(
     client: &NodeClient,
 ) -> Result<(StatusDetails, Vec<Problem>, Vec<Problem>)> {
@@ -22,7 +22,9 @@ pub(crate) async fn fetch(
         }
         problems => problems?,
     };
-    problems.retain(|problem| problem.degrades || problem.kind == ProblemKind::Placement);
+    problems.retain(|problem| {
+        problem.degrades || matches!(problem.kind, ProblemKind::Placement | ProblemKind::Relayed)
+    });
     for problem in &mut problems {
         problem.hint.retain(|letter| letter != '`');
     }

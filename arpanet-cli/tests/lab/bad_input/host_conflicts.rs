@@ -33,11 +33,11 @@ fn explains_conflicts_before_boot() {
 
     lab.shell(
         "node1",
-        "cp /etc/resolv.conf /run/original; echo nameserver 10.255.0.53 > /etc/resolv.conf",
+        "cp /etc/resolv.conf /run/original; echo nameserver 10.255.0.1 > /etc/resolv.conf",
     );
     expect(&[
-        "DNS server 10.255.0.53",
-        "system subnet 10.255.0.0/16",
+        "DNS server 10.255.0.1",
+        "address of node 0.1",
         "/etc/resolv.conf",
     ]);
     lab.shell(

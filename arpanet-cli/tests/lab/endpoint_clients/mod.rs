@@ -36,6 +36,7 @@ mod manual;
 mod ports;
 mod project;
 mod prunes;
+mod relays;
 mod relocation;
 mod shop;
 mod structures;

@@ -165,3 +165,46 @@ fn a_conflict_does_not_open_the_apis_to_other_users() {
         assert!(route(selector).starts_with("local "), "{selector}");
     }
 }
+
+#[arpanet_live::needs(root)]
+#[test]
+fn a_resolver_and_a_gateway_in_a_system_subnet_exclude_only_their_nodes() {
+    let lab = TestLab::start(2);
+    let provider = OuterNetwork::new("provider", &["10.255.255.1", "10.254.7.53"]);
+    provider.connect(&lab, "node2", "ens5", ["172.31.0.2/24", "172.31.0.1/24"]);
+    // WSL2 has the first address on its loopback interface.
+    lab.shell(
+        "node2",
+        "ip address add 10.255.255.254/32 dev lo; ip route replace default via 10.255.255.1 dev ens5 onlink
+        printf 'nameserver 10.255.255.254\\nnameserver 10.254.7.53\\n' >/etc/resolv.conf",
+    );
+    lab.arpanet2("node2", "setup --dry-run");
+    lab.arpanet2("node1", "boot 0.1 Apples");
+    for (node, cause) in [
+        ("255.254", "10.255.255.254"),
+        ("255.1", "gateway 10.255.255.1"),
+        ("7.53", "DNS server 10.254.7.53"),
+    ] {
+        lab.expect_error(
+            "node2",
+            &format!("server {node} Apples 0.1 {SEED}"),
+            1,
+            &[cause, "another address"],
+        );
+        lab.assert_no_state("node2");
+    }
+    lab.arpanet2("node2", &format!("server 0.2 Apples 0.1 {SEED}"));
+    lab.wait_for_ping("node2", "10.255.0.1");
+    for ip in ["10.255.255.1", "10.254.7.53"] {
+        assert_eq!(
+            echo(&lab.namespace("node2"), "0.0.0.0", ip),
+            "provider from 172.31.0.2"
+        );
+        assert_contains(
+            &lab.run("node2", &format!("ip route get {ip} uid 1000")),
+            &["dev ens5"],
+        );
+    }
+    lab.expect_findings("node2", 0, &["ok   addresses: "]);
+    lab.arpanet2("node2", "status --check");
+}

@@ -52,6 +52,13 @@ fn follows_a_host_that_dies_a_broken_link_and_the_loss_of_its_agent() {
     lab.cut_between("node2", "node3");
     browser.expect(
         ".problems",
+        &["reaches node3 (0.14) via node1", "allow UDP 51820"],
+    );
+    browser.expect_count(".mesh line.warning", 1);
+    lab.add_settings("node1", "relay = false");
+    lab.restart_agent("node1");
+    browser.expect(
+        ".problems",
         &["Node node2 (0.2) has no link to node3 (0.14)"],
     );
     browser.expect_count(".mesh line.failure", 1);

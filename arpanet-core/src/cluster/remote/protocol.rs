@@ -40,6 +40,7 @@ pub(crate) enum Request {
     BridgeAddress,
     UpdateNodeLabels(LabelChanges),
     DisconnectedNodes,
+    RelayedNodes,
     // A stream follows the reply to these.
     Watch,
     WatchStatuses,

@@ -124,6 +124,7 @@ impl Cluster {
             }
             Request::BridgeAddress => to_json(self.runtime()?.bridge_address().await),
             Request::UpdateNodeLabels(changes) => to_json(self.node.update_labels(changes).await),
+            Request::RelayedNodes => to_json(self.relayed_nodes().await),
             Request::DisconnectedNodes => to_json(self.disconnected_nodes().await),
             _ => Err(Error::new(ErrorKind::Internal, "this request has a stream")),
         }

@@ -1,5 +1,7 @@
 //! Nodes of the cluster, and the end of the agent.
 
+use std::time::Duration;
+
 use arpanet_client::{DrainQuery, ErrorReport, NodeDetails, NodeLinks, Shutdown};
 use arpanet_core::cluster::{LabelChanges, NodeLabels, RemovalReport};
 use arpanet_core::roster::NodeRef;
@@ -7,9 +9,14 @@ use arpanet_core::{Cluster, Error, ErrorKind, NodeAddr, Result};
 use axum::extract::{Path, Query, State};
 use axum::{Extension, Json};
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
 
 use crate::api::error::ApiResult;
 use crate::node::parts::NodeParts;
+
+/// The time in which a node that has just started finds a relay to a member with another address family.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
+const RELAY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) async fn list_nodes(State(cluster): State<Cluster>) -> ApiResult<Vec<NodeDetails>> {
     let nodes = cluster.nodes().await?;
@@ -17,8 +24,16 @@ pub(crate) async fn list_nodes(State(cluster): State<Cluster>) -> ApiResult<Vec<
 }
 
 pub(crate) async fn list_links(State(state): State<NodeParts>) -> Json<Vec<NodeLinks>> {
-    let all = state.cluster.disconnected_nodes_of_all().await.into_iter();
-    let links = Vec::from_iter(all.map(|(node, result)| NodeLinks::new(node, result)));
+    let cluster = &state.cluster;
+    let (all, mut relayed) = tokio::join!(
+        cluster.disconnected_nodes_of_all(),
+        cluster.relayed_nodes_of_all()
+    );
+    let links = Vec::from_iter(all.into_iter().map(|(node, result)| {
+        let mut links = NodeLinks::new(node, result);
+        links.relayed = relayed.remove(&node).unwrap_or_default();
+        links
+    }));
     state.recent_links.set(&links);
     Json(links)
 }
@@ -70,10 +85,17 @@ pub(crate) async fn find_peer(
 }
 
 pub(crate) async fn family_mismatch(State(state): State<NodeParts>) -> Json<Option<ErrorReport>> {
-    let mismatch = state
-        .family_table()
-        .await
-        .and_then(|table| table.local_mismatch());
+    let deadline = Instant::now() + RELAY_TIMEOUT;
+    let mismatch = loop {
+        match state
+            .family_table()
+            .await
+            .and_then(|table| table.local_mismatch())
+        {
+            Some(_) if Instant::now() < deadline => sleep(RELAY_POLL_INTERVAL).await,
+            mismatch => break mismatch,
+        }
+    };
     Json(mismatch.as_ref().map(ErrorReport::from))
 }
 

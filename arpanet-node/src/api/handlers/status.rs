@@ -128,6 +128,7 @@ async fn add_details(cluster: &Cluster, status: Status) -> Result<StatusDetails>
         .collect();
     details.uptime_s = cluster.uptime().map(|uptime| uptime.as_secs());
     details.disconnected_nodes = cluster.disconnected_nodes().await?;
+    details.relayed_nodes = cluster.relayed_nodes().await?;
     Ok(details)
 }
 

@@ -47,12 +47,20 @@ async fn diagnose(parts: &NodeParts, query: &WhyQuery) -> Result<Diagnosis> {
     reject_ipv6(&query.from)?;
     let target = Target::parse(&query.to)?;
     let cluster = &parts.cluster;
+    let mut families = parts.family_table().await;
+    if let Some(table) = families.as_mut().filter(|table| table.is_mixed()) {
+        for (node, peers) in cluster.relayed_nodes_of_all().await {
+            table
+                .relayed_pairs
+                .extend(peers.into_keys().map(|peer| (node, peer)));
+        }
+    }
     let state = ClusterState {
         cluster,
         snapshot: cluster.network_snapshot().await?,
         instances: cluster.instances().await?,
         roster: cluster.discovery().roster().await?,
-        families: parts.family_table().await,
+        families,
     };
     if let Some(diagnosis) = ingress::diagnose(&state, &query.from, &target).await? {
         return Ok(diagnosis);

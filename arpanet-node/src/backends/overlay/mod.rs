@@ -15,10 +15,11 @@ use arpanet_gossip::UdpTransport;
 use arpanet_netlink::{Namespace, UndoLog};
 use arpanet_router::{PacketTransport, RoutedOverlay, RouterConfig};
 use arpanet_util::dual_stack;
-use arpanet_wireguard::{TunnelKind, WireGuardConfig, WireGuardOverlay, WireGuardTransport};
+use arpanet_wireguard::{Relay, TunnelKind, WireGuardConfig, WireGuardOverlay, WireGuardTransport};
 use async_trait::async_trait;
 
 use self::gossip_socket::GossipSocket;
+use crate::NetworkConfig;
 use crate::agent::descriptor_store::DescriptorStore;
 use crate::config::HostConfig;
 use crate::config::settings::{NodeSettings, OverlayKind};
@@ -97,12 +98,17 @@ pub(crate) enum OverlaySettings {
 }
 
 impl OverlaySettings {
-    pub(crate) fn new(config: &HostConfig, node: &NodeSettings) -> Result<Self> {
+    pub(crate) fn new(
+        config: &HostConfig,
+        networks: &NetworkConfig,
+        node: &NodeSettings,
+    ) -> Result<Self> {
         let router = router_config(config, node.port);
         match node.overlay {
             OverlayKind::Wireguard => {
                 let mut wireguard = WireGuardConfig::new(router).tunnel(node.tunnel.into());
                 wireguard.tunnel_port = config.tunnel_port;
+                wireguard.refuses_to_relay = networks.relay == Some(false);
                 Ok(Self::WireGuard(Box::new(wireguard)))
             }
             #[cfg(feature = "weave")]
@@ -146,6 +152,10 @@ pub(crate) struct OverlayStatus {
 impl OverlayStatus {
     pub(crate) fn tunnel_kind(&self) -> Option<TunnelKind> {
         self.wireguard.as_ref()?.transport().tunnel_kind()
+    }
+
+    pub(crate) fn relay(&self) -> Option<Arc<Relay>> {
+        Some(self.wireguard.as_ref()?.transport().relay())
     }
 
     /// Returns the connections of the weave router, if there is one.

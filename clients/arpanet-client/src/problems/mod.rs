@@ -86,6 +86,8 @@ pub enum ProblemKind {
     EngineFailing,
     /// The memory of a node is overbooked, or members of a group share a node.
     Placement,
+    /// Two nodes reach each other only through a relay.
+    Relayed,
     /// A kind of a later version.
     #[serde(other)]
     Unknown,
@@ -232,6 +234,7 @@ impl ClusterState {
         {
             problems.extend(nodes::of_members(self));
             problems.extend(nodes::of_links(self));
+            problems.extend(nodes::of_relays(self));
             problems.extend(nodes::of_packet_loss(self));
             problems.extend(engines::of_faults(self));
             problems.extend(services::of_duplicates(self));

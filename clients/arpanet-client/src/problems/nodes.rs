@@ -184,6 +184,46 @@ pub(super) fn of_links(state: &ClusterState) -> Vec<Problem> {
     problems
 }
 
+/// Reports each relayed pair once, at this node if it is an end.
+pub(super) fn of_relays(state: &ClusterState) -> Vec<Problem> {
+    let (local, mut problems) = (state.details.status.node.address, Vec::new());
+    let others = state.links.iter().filter(|links| links.node != local);
+    let all = [(local, &state.details.relayed_nodes)]
+        .into_iter()
+        .chain(others.map(|links| (links.node, &links.relayed)));
+    let mut reported = BTreeSet::new();
+    for (node, paths) in all {
+        let paths = Vec::from_iter(
+            paths
+                .iter()
+                .filter(|(peer, _)| reported.insert((node.min(**peer), node.max(**peer)))),
+        );
+        let Some((_, first)) = paths.first() else {
+            continue;
+        };
+        let peers = abbreviate(paths.iter().map(|(peer, _)| state.describe(**peer)), ", ");
+        let ways = abbreviate(
+            paths
+                .iter()
+                .map(|(peer, path)| format!("{} via {}", state.describe(**peer), path.relay_name)),
+            ", ",
+        );
+        let name = state.describe(node);
+        let problem = Problem::new(
+            ProblemKind::Relayed,
+            Warning,
+            format!("node {name} reaches {ways}"),
+            first.hint(&name, peers),
+        );
+        let detail = "Everything works, but is slower, and adds to the traffic of the relay.";
+        let ends = [node]
+            .into_iter()
+            .chain(paths.iter().map(|(peer, _)| **peer));
+        problems.push(problem.detail(detail.to_owned()).about(ends.map(subject)));
+    }
+    problems
+}
+
 /// Only this node's own links are measured.
 pub(super) fn of_packet_loss(state: &ClusterState) -> Option<Problem> {
     let lossy = state

@@ -1,8 +1,11 @@
 //! Lists that cover all nodes.
 
+use std::collections::BTreeMap;
+
 use arpanet_core::cluster::{
     ClusterContainers, ContainerStatus, NodeLabels, NodeResources, NodeStatus,
 };
+use arpanet_core::overlay::RelayedPath;
 use arpanet_core::{NodeAddr, Result};
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +74,9 @@ pub struct NodeLinks {
     pub node: NodeAddr,
     /// The members that are alive, but do not reply to its pings.
     pub disconnected: Vec<NodeAddr>,
+    /// The members that it reaches through another one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub relayed: BTreeMap<NodeAddr, RelayedPath>,
     /// The reason if the node has not responded. Its connections are then unknown.
     pub error: Option<ErrorReport>,
 }
@@ -83,6 +89,7 @@ impl NodeLinks {
             node,
             error: disconnected.as_ref().err().map(ErrorReport::from),
             disconnected: disconnected.unwrap_or_default(),
+            relayed: BTreeMap::new(),
         }
     }
 }

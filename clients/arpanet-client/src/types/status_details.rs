@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::overlay::RelayedPath;
 use serde::{Deserialize, Serialize};
 
 use super::{ListedNode, Status};
@@ -21,6 +22,9 @@ pub struct StatusDetails {
     /// The members that are alive, but do not reply to pings over the overlay.
     #[serde(default)]
     pub disconnected_nodes: Vec<NodeAddr>,
+    /// The members that this node reaches through another one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub relayed_nodes: BTreeMap<NodeAddr, RelayedPath>,
     /// The drained members that have also closed their ports of ingress.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub closed_ingress_nodes: Vec<NodeAddr>,
@@ -40,6 +44,7 @@ impl From<Status> for StatusDetails {
             status,
             stopped_nodes: Vec::new(),
             disconnected_nodes: Vec::new(),
+            relayed_nodes: BTreeMap::new(),
             closed_ingress_nodes: Vec::new(),
             downtimes_s: BTreeMap::new(),
             uptime_s: None,

@@ -128,6 +128,8 @@ function summarizeLinks(node, { nodes, hasLinks }) {
 export function statusOfLink(a, b, { hasLinks }) {
   if (!a.isUp && !b.isUp) return { level: "unknown", label: "unknown" };
   if (!a.isUp || !b.isUp || a.disconnected.has(b)) return { level: "failure", label: "down" };
+  const relay = a.relays.get(b.address) ?? b.relays.get(a.address);
+  if (relay) return { level: "warning", label: `via ${relay}` };
   const isKnown = a.isLocal || b.isLocal || (hasLinks && !(a.callError && b.callError));
   return isKnown ? { level: "ok", label: "up" } : { level: "unknown", label: "unknown" };
 }

@@ -51,7 +51,7 @@ function linkTable(node, model) {
   return table(["To", "State", "Round trip", "Path"], links, ({ peer, status }) => {
     // Only the local node reports its measurements, and can send packets.
     const [from, to] = peer.isLocal ? [peer, node] : [node, peer];
-    const measured = from.isLocal && status.level === "ok" && [roundTrip(to), to.path_mtu ? `, MTU ${to.path_mtu}` : ""];
+    const measured = from.isLocal && ["ok", "warning"].includes(status.level) && [roundTrip(to), to.path_mtu ? `, MTU ${to.path_mtu}` : ""];
     return [
       peer.address,
       link(peer),

@@ -310,6 +310,8 @@ impl GossipEngine {
             self.endpoints.remove(&node);
             self.endpoint_hints.remove(&node);
             self.direct_probes.remove(&node);
+            self.detours.remove(&node);
+            self.probations.remove(&node);
             self.links.remove(SenderId::new(node, &entry.public_key));
         } else if entry.public_key != self.public_key {
             let public_key = entry.public_key;

@@ -12,6 +12,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::transport::relayed_node;
 use rand::RngExt;
 
 use super::GossipEngine;
@@ -84,10 +85,10 @@ impl GossipEngine {
             change.filter(|change| change.has_new_answered && !change.has_current_answered);
         let non_member = || Some(self.links.find_non_member(node)?.1);
         let current = self.endpoint_of(node).or_else(non_member);
-        current
+        let direct = current
             .into_iter()
-            .chain(change.map(|change| change.new_address))
-            .collect()
+            .chain(change.map(|change| change.new_address));
+        self.with_detour(node, direct.collect())
     }
 
     /// Returns all addresses at which a node without a link may be reachable.
@@ -99,7 +100,10 @@ impl GossipEngine {
 
     /// Adds an unverified address.
     pub(super) fn add_endpoint_hint(&mut self, node: NodeAddr, at: SocketAddr) {
-        if node == self.local_node || self.roster().holder(node).is_none() {
+        if node == self.local_node
+            || self.roster().holder(node).is_none()
+            || relayed_node(at).is_some()
+        {
             return;
         }
         match self.endpoint_of(node) {
@@ -121,6 +125,7 @@ impl GossipEngine {
         now: Duration,
     ) {
         match self.endpoints.get(&node) {
+            _ if relayed_node(at).is_some() => {}
             Some(current) if current.is_verified && current.address == at => {}
             Some(current) if current.is_verified => {
                 self.start_endpoint_change(node, at, true, now);
@@ -131,7 +136,9 @@ impl GossipEngine {
 
     /// Handles the source address of a member's datagram.
     pub(super) fn handle_source_address(&mut self, node: NodeAddr, at: SocketAddr, now: Duration) {
-        if self.verified_endpoint(node) != Some(at) {
+        if relayed_node(at).is_some() {
+            self.handle_relayed_datagram(node, now);
+        } else if self.verified_endpoint(node) != Some(at) {
             self.start_endpoint_change(node, at, false, now);
         }
     }

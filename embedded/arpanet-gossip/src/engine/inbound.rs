@@ -7,6 +7,7 @@ use std::time::Duration;
 use arpanet_core::NodeAddr;
 use arpanet_core::admission::SOLICITATION_PREFIX;
 use arpanet_core::roster::NodePublicKey;
+use arpanet_core::transport::relayed_node;
 use arpanet_util::dual_stack::rate_limit_key;
 
 use super::links::split_header;
@@ -258,7 +259,13 @@ impl GossipEngine {
                 return self.reply(sender, from, &response, TrafficKind::Other);
             }
             Packet::PathResponse { number } if is_member => {
+                if relayed_node(from).is_none() {
+                    self.handle_direct_answer(node, number, now);
+                }
                 return self.handle_path_response(node, number, now);
+            }
+            Packet::Addresses(addresses) if is_member => {
+                return self.handle_addresses(node, addresses);
             }
             _ => return,
         };

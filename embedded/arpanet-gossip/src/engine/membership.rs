@@ -10,11 +10,13 @@ use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::discovery::{Member, MemberState, Record};
+use arpanet_core::transport::relayed_node;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 
 use super::anti_entropy::SyncScope;
+use super::detours::DETOUR_DELAY;
 use super::records::LEFT_KEY;
 use super::traffic::TrafficKind;
 use super::{GossipEngine, GossipEvent};
@@ -112,6 +114,23 @@ impl GossipEngine {
             .map_or(0, |status| status.incarnation)
     }
 
+    /// Probes a living member now, because another protocol has lost packets to it. In a large cluster, its turn can be minutes away.
+    pub fn probe(&mut self, now: Duration, node: NodeAddr) {
+        if node != self.local_node && self.is_alive(node) {
+            self.clock = now;
+            self.expect_answer(node, now);
+            self.send_echo(node);
+        }
+    }
+
+    fn expect_answer(&mut self, node: NodeAddr, now: Duration) {
+        self.direct_probes.entry(node).or_insert(DirectProbe {
+            since: now,
+            next_probe: now + ms(self.config.probe_timeout_ms),
+            is_unreachable: false,
+        });
+    }
+
     /// Handles an accepted datagram of a member, which proves that it is reachable.
     pub(super) fn mark_reachable(&mut self, node: NodeAddr, at: SocketAddr, now: Duration) {
         self.handle_source_address(node, at, now);
@@ -132,6 +151,10 @@ impl GossipEngine {
 
     /// Handles the endpoint at which a member sees this node.
     pub(super) fn set_observed_endpoint(&mut self, at: SocketAddr) {
+        if relayed_node(at).is_some() {
+            return;
+        }
+        self.add_own_address(at);
         if self.config.advertise.is_some() || self.observed_endpoint == Some(at) {
             return;
         }
@@ -163,11 +186,7 @@ impl GossipEngine {
                         continue;
                     };
                     if packet_kind == SwimPacketKind::Ping {
-                        self.direct_probes.entry(node).or_insert(DirectProbe {
-                            since: now,
-                            next_probe: now + ms(self.config.probe_timeout_ms),
-                            is_unreachable: false,
-                        });
+                        self.expect_answer(node, now);
                     }
                     if self.unroutable.contains(&node) {
                         let actions = self.swim.skip_probe(&data, now);
@@ -248,6 +267,7 @@ impl GossipEngine {
         self.member_status.insert(node, status);
         self.direct_probes.remove(&node);
         self.endpoint_changes.remove(&node);
+        self.detours.remove(&node);
         self.report_member(node);
         self.report_suspension(node);
     }
@@ -295,6 +315,7 @@ impl GossipEngine {
             member
                 .state(state)
                 .with_endpoint(self.verified_endpoint(node))
+                .relayed(self.is_relayed(node))
                 .reachable(state != MemberState::Down && is_reachable),
         )
     }
@@ -341,6 +362,7 @@ impl GossipEngine {
     pub(super) fn tick(&mut self, now: Duration) {
         self.update_suspicions(now);
         self.run_direct_probes(now);
+        self.run_detours(now);
         self.probe_lagging_peers(now);
         if now >= self.next_tombstone_check {
             self.next_tombstone_check = now + TOMBSTONE_CHECK_INTERVAL;
@@ -436,7 +458,7 @@ impl GossipEngine {
     fn run_direct_probes(&mut self, now: Duration) {
         let timeout = ms(self.config.suspicion_timeout_ms);
         let mut due = Vec::new();
-        let mut unreachable = Vec::new();
+        let (mut silent, mut unreachable) = (Vec::new(), Vec::new());
         for (node, probe) in &mut self.direct_probes {
             if now >= probe.next_probe {
                 probe.next_probe = now
@@ -447,15 +469,20 @@ impl GossipEngine {
                     };
                 due.push(*node);
             }
+            silent.extend((now >= probe.since + DETOUR_DELAY).then_some(*node));
             if !probe.is_unreachable && now >= probe.since + timeout {
                 probe.is_unreachable = true;
                 unreachable.push(*node);
             }
         }
+        for node in silent {
+            self.begin_detour(node, now);
+        }
         for node in due {
             self.send_echo(node);
         }
         for node in unreachable {
+            self.reopen_detour(node);
             self.report_member(node);
         }
     }

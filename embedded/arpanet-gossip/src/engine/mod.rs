@@ -6,7 +6,7 @@
 //! | module | topic |
 //! |---|---|
 //! | `inbound`, `links` | datagrams, replay protection and links |
-//! | `membership`, `incarnations`, `endpoints`, `solicitation`, `unroutable` | states and addresses of members |
+//! | `membership`, `incarnations`, `endpoints`, `detours`, `solicitation`, `unroutable` | states and addresses of members |
 //! | `records`, `broadcast`, `anti_entropy` | replication |
 //! | `admission`, `keys`, `recovery` | the roster and the cluster key |
 
@@ -19,6 +19,7 @@ mod broadcast;
 pub mod byzantine;
 #[cfg(feature = "simulation")]
 pub mod converged_cluster;
+mod detours;
 mod endpoints;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
@@ -61,6 +62,7 @@ use zeroize::Zeroizing;
 
 use self::anti_entropy::{QueuedSync, SyncScope, SyncSession};
 use self::broadcast::Broadcast;
+use self::detours::Detour;
 use self::endpoints::{EndpointChange, MemberEndpoint};
 use self::incarnations::UnconfirmedUpdate;
 use self::keys::Keyring;
@@ -228,6 +230,12 @@ pub struct GossipEngine {
     /// Members that only other nodes can reach.
     unroutable: BTreeSet<NodeAddr>,
     observed_endpoint: Option<SocketAddr>,
+    uses_relays: bool,
+    detours: BTreeMap<NodeAddr, Detour>,
+    /// When each member has last returned from a relay, and how long its direct path had to answer for that.
+    probations: BTreeMap<NodeAddr, (Duration, Duration)>,
+    /// The latest addresses at which members have seen this node.
+    own_addresses: Vec<SocketAddr>,
     /// Whether this node has raised its incarnation above one from before its start.
     has_raised_incarnation: bool,
 
@@ -334,6 +342,10 @@ impl GossipEngine {
             suspects: BTreeSet::new(),
             unroutable: BTreeSet::new(),
             observed_endpoint: None,
+            uses_relays: false,
+            detours: BTreeMap::new(),
+            probations: BTreeMap::new(),
+            own_addresses: Vec::new(),
             has_raised_incarnation: false,
             local_records: BTreeMap::new(),
             own_record_requests: (0, 0, Duration::ZERO),
@@ -421,7 +433,8 @@ impl GossipEngine {
         }
         let is_idle = !self.has_dead_members
             && !self.swim.may_have_suspects()
-            && self.direct_probes.is_empty();
+            && self.direct_probes.is_empty()
+            && self.detours.values().all(Detour::is_settled);
         let tick_slack = if is_idle {
             IDLE_TICK_SLACK
         } else {

@@ -1,70 +1,78 @@
 //! A UDP port without a tunnel. Gossip uses it while WireGuard runs in the kernel, on a port of its own.
 
-use std::io::{IoSlice, IoSliceMut};
 use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
-use std::os::fd::{AsFd, AsRawFd};
+use std::sync::Arc;
 
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
 use arpanet_macros::async_impl;
 use bytes::Bytes;
-use nix::cmsg_space;
-use nix::sys::socket::{MsgFlags, recvmsg};
-use tokio::io::Interest;
+use nix::sys::socket::MsgFlags;
+use tokio::sync::{Mutex, mpsc};
 
 use super::DEMUX_MAGIC;
-use super::demux::{require_magic, send_error};
-use super::socket::enlarge_buffers;
+use super::demux::{QUEUE_LEN, require_magic, send_error};
+use super::engine::stopped_error;
+use super::reader::Reader;
+use super::relay::{RelayPort, RelaySlot};
+use super::socket::TunnelSocket;
 use super::source_addresses::SourceAddresses;
-
-/// Maximum length of a received datagram. It exceeds the limit of [`DatagramTransport`].
-const MAX_DATAGRAM_BYTES: usize = 2048;
 
 /// Sends and receives datagrams on a UDP port that no tunnel shares.
 #[derive(Debug)]
 pub struct DedicatedUdpPort {
-    socket: tokio::net::UdpSocket,
-    sources: SourceAddresses,
+    reader: Reader,
+    relay: RelaySlot,
+    queue: Mutex<mpsc::Receiver<(Bytes, SocketAddr)>>,
 }
 
+// Released versions of this type have these traits. The queue keeps the compiler from deriving them.
+impl std::panic::UnwindSafe for DedicatedUdpPort {}
+impl std::panic::RefUnwindSafe for DedicatedUdpPort {}
+
 impl DedicatedUdpPort {
-    /// Uses a bound socket of any namespace. Requires a Tokio runtime.
+    /// Uses a bound socket of any namespace.
     ///
     /// # Errors
-    /// [`ErrorKind::Exhausted`] if the runtime can't register the socket.
-    ///
-    /// # Panics
-    /// Panics outside of a Tokio runtime.
+    /// [`ErrorKind::Exhausted`] if its thread can't be created.
     pub fn new(socket: UdpSocket) -> Result<Self> {
-        enlarge_buffers(&socket);
-        SourceAddresses::enable(&socket);
-        let socket = socket
-            .set_nonblocking(true)
-            .and_then(|()| tokio::net::UdpSocket::from_std(socket));
-        let socket = socket.map_err(|error| {
+        Self::with_ipv6_source(socket, None)
+    }
+
+    /// `source` is the address of IPv6 datagrams to peers that have sent none yet.
+    pub(crate) fn with_ipv6_source(socket: UdpSocket, source: Option<Ipv6Addr>) -> Result<Self> {
+        let socket = TunnelSocket::new(socket, Arc::new(SourceAddresses::new(source)));
+        let (relay, (sender, queue)) = (RelaySlot::default(), mpsc::channel(QUEUE_LEN));
+        let own_relay = relay.clone();
+        let reader = Reader::spawn("arpanet-port", socket, move |mut bytes, message| {
+            while !bytes.is_empty() {
+                let mut length =
+                    own_relay.receive(bytes, message.segment_size, message.from, &sender);
+                if length == 0 {
+                    length = message.segment_size.min(bytes.len());
+                    if bytes[0] == DEMUX_MAGIC {
+                        let _ = sender
+                            .try_send((Bytes::copy_from_slice(&bytes[..length]), message.from));
+                    }
+                }
+                bytes = &mut bytes[length..];
+            }
+        });
+        let reader = reader.map_err(|error| {
             Error::new(
                 ErrorKind::Exhausted,
-                "the UDP socket can't be registered with the runtime",
+                "can't create a thread for the UDP port",
             )
             .with_source(error)
         })?;
         Ok(Self {
-            socket,
-            sources: SourceAddresses::default(),
+            reader,
+            relay,
+            queue: Mutex::new(queue),
         })
     }
 
-    /// Sets the source address of IPv6 datagrams to peers that have sent none yet.
-    pub(crate) fn ipv6_source(mut self, source: Option<Ipv6Addr>) -> Self {
-        self.sources = SourceAddresses::new(source);
-        self
-    }
-
-    /// Receives a datagram without waiting. Returns its length and its sender.
-    fn try_receive(&self, buffer: &mut [u8]) -> std::io::Result<(usize, Option<SocketAddr>)> {
-        let (mut parts, mut controls) = ([IoSliceMut::new(buffer)], cmsg_space!(libc::in6_pktinfo));
-        let socket = self.socket.as_raw_fd();
-        let message = recvmsg(socket, &mut parts, Some(&mut controls), MsgFlags::empty())?;
-        Ok((message.bytes, self.sources.record(&message)))
+    pub(crate) fn relay_port(&self) -> Result<RelayPort> {
+        RelayPort::new(self.reader.socket(), &self.relay)
     }
 }
 
@@ -72,30 +80,21 @@ impl DedicatedUdpPort {
 impl DatagramTransport for DedicatedUdpPort {
     async fn send(&self, datagram: &[u8], to: SocketAddr) -> Result<()> {
         require_magic(datagram)?;
-        let send = || {
-            let (socket, parts) = (self.socket.as_fd(), [IoSlice::new(datagram)]);
-            Ok(self
-                .sources
-                .send(socket, &parts, None, to, MsgFlags::empty())?)
-        };
-        let sent = self.socket.async_io(Interest::WRITABLE, send).await;
+        let sent = self
+            .reader
+            .socket()
+            .send(datagram, to, MsgFlags::MSG_DONTWAIT);
         sent.map_err(|error| send_error(to, error))
     }
 
     /// Ignores datagrams of other protocols, such as WireGuard messages from peers that do not know the tunnel's port yet.
     async fn recv(&self) -> Result<(Bytes, SocketAddr)> {
-        let mut buffer = [0; MAX_DATAGRAM_BYTES];
-        loop {
-            let receive = || self.try_receive(&mut buffer);
-            match self.socket.async_io(Interest::READABLE, receive).await {
-                Ok((length, Some(from))) if buffer[..length].first() == Some(&DEMUX_MAGIC) => {
-                    return Ok((Bytes::copy_from_slice(&buffer[..length]), from));
-                }
-                Ok(_) => {}
-                // ICMP errors of earlier datagrams are reported here.
-                Err(error) => tracing::trace!(%error, "an earlier datagram was rejected"),
-            }
-        }
+        self.queue
+            .lock()
+            .await
+            .recv()
+            .await
+            .ok_or_else(stopped_error)
     }
 }
 
@@ -111,7 +110,7 @@ mod tests {
     async fn ignores_datagrams_of_other_protocols() {
         let port = || UdpSocket::bind("127.0.0.1:0").unwrap();
         let (one, two) = (port(), port());
-        let address = two.local_addr().unwrap();
+        let (sender, address) = (one.local_addr().unwrap(), two.local_addr().unwrap());
         let other_socket = port();
         let (one, two) = (
             DedicatedUdpPort::new(one).unwrap(),
@@ -124,7 +123,7 @@ mod tests {
         one.send(&[DEMUX_MAGIC, 7], address).await.unwrap();
         let (datagram, from) = two.recv().await.unwrap();
         assert_eq!(&datagram[..], [DEMUX_MAGIC, 7]);
-        assert_eq!(from, one.socket.local_addr().unwrap());
+        assert_eq!(from, sender);
     }
 
     #[arpanet_live::needs(root)]
@@ -141,9 +140,7 @@ mod tests {
         }
         let open = |port, source| {
             let socket = host.run(|| dual_stack::bind_udp(dual_stack::any_address(port)));
-            DedicatedUdpPort::new(socket.unwrap().unwrap())
-                .unwrap()
-                .ipv6_source(source)
+            DedicatedUdpPort::with_ipv6_source(socket.unwrap().unwrap(), source).unwrap()
         };
         let (client, server) = (open(1, Some(client_ip)), open(2, None));
         let transfer = async |from: &DedicatedUdpPort, to: &DedicatedUdpPort, at: SocketAddr| {

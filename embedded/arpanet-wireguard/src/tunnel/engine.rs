@@ -23,6 +23,7 @@ use super::protocol::{
     CookieChecker, DATA_HEADER_LEN, DATA_OVERHEAD, Initiation, Keypair, ReceivedInitiation,
     TimestampSource,
 };
+use super::relay::RelaySlot;
 use super::socket::TunnelSocket;
 use super::{PeerConfig, PrivateKey, PublicKey, TunnelPeerStatus};
 
@@ -59,6 +60,7 @@ pub(super) struct PeerMap {
 pub(super) struct TunnelEngine {
     /// One socket per device queue, all on the same port. The first one also sends handshakes.
     pub(super) sockets: Vec<TunnelSocket>,
+    pub(super) relay: RelaySlot,
     pub(super) counters: DropCounters,
     pub(super) mtu: u16,
     pub(super) index_table: IndexTable,
@@ -76,6 +78,7 @@ impl TunnelEngine {
         let flags = EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK;
         Ok(Self {
             sockets,
+            relay: RelaySlot::default(),
             counters: DropCounters::default(),
             mtu,
             index_table: IndexTable::default(),

@@ -37,8 +37,8 @@ pub(super) fn run(
                     now: BootInstant::now(),
                     writer: TunWriter::new(device),
                 };
-                for (bytes, segment_size, from) in buffers.messages() {
-                    batch.process_datagrams(bytes, segment_size, from)?;
+                for (bytes, message) in buffers.messages() {
+                    batch.process_datagrams(bytes, message.segment_size, message.from)?;
                 }
                 batch.writer.flush(device)?;
             }
@@ -73,9 +73,15 @@ impl<'b> ReceiveBatch<'_, 'b> {
                 .next()
                 .and_then(data_receiver_index);
             let Some(index) = index else {
-                let (datagram, next) = remaining.split_at_mut(segment_size.min(remaining.len()));
-                self.process_other(datagram, from);
-                remaining = next;
+                let mut length =
+                    self.engine
+                        .relay
+                        .receive(remaining, segment_size, from, self.demux_queue);
+                if length == 0 {
+                    length = segment_size.min(remaining.len());
+                    self.process_other(&remaining[..length], from);
+                }
+                remaining = &mut remaining[length..];
                 continue;
             };
             let count = remaining

@@ -7,6 +7,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use nix::sys::socket::MsgFlags;
 use tun_rs::VIRTIO_NET_HDR_LEN;
 
 use super::clock::BootInstant;
@@ -14,7 +15,7 @@ use super::engine::TunnelEngine;
 use super::peer::TunnelPeer;
 use super::protocol::{DATA_HEADER_LEN, DATA_OVERHEAD, Keypair, TAG_LEN};
 use super::queue::TunQueue;
-use super::socket::TunnelSocket;
+use super::socket::{Delivery, TunnelSocket};
 
 /// Maximum length of a packet. It limits the device's MTU.
 pub(super) const MAX_PACKET: usize = 2048;
@@ -148,7 +149,15 @@ impl SendBatch<'_> {
         }
         let not_encrypted = length - datagrams.len();
         let not_sent = match send_path.endpoint {
-            Some(to) => self.socket.send_all(&datagrams, to, &peer.gso_fallback),
+            Some(to) => self.socket.send_all(
+                &datagrams,
+                Delivery {
+                    to,
+                    source: None,
+                    flags: MsgFlags::empty(),
+                    gso_fallback: &peer.gso_fallback,
+                },
+            ),
             None => datagrams.len() as u64,
         };
         engine

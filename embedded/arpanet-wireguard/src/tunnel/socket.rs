@@ -1,7 +1,7 @@
 //! The tunnel's UDP socket, with segmentation offload (GSO) for sending and GRO for receiving.
 
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::Deref;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use arpanet_util::dual_stack::open_socket;
 use nix::cmsg_space;
 use nix::errno::Errno;
 use nix::sys::socket::{
-    ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrStorage, recvmmsg, setsockopt, sockopt,
+    ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrStorage, recvmmsg,
+    sendmsg, setsockopt, sockopt,
 };
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use socket2::{SockRef, Type};
@@ -35,6 +36,16 @@ pub(super) struct TunnelSocket {
     udp: UdpSocket,
     /// Shared by all sockets on the port.
     sources: Arc<SourceAddresses>,
+}
+
+/// The way of a batch of datagrams.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Delivery<'a> {
+    pub(super) to: SocketAddr,
+    /// `None` lets the socket choose.
+    pub(super) source: Option<Ipv4Addr>,
+    pub(super) flags: MsgFlags,
+    pub(super) gso_fallback: &'a GsoFallback,
 }
 
 /// Disables GSO temporarily after the underlay has rejected a batch. The cause can be a network card without checksum
@@ -102,31 +113,32 @@ impl TunnelSocket {
         Self { udp, sources }
     }
 
+    pub(super) fn try_clone(&self) -> io::Result<Self> {
+        let (udp, sources) = (self.udp.try_clone()?, Arc::clone(&self.sources));
+        Ok(Self { udp, sources })
+    }
+
     pub(super) fn send(&self, datagram: &[u8], to: SocketAddr, flags: MsgFlags) -> io::Result<()> {
-        self.send_message(&[IoSlice::new(datagram)], None, to, flags)
-            .map_err(Into::into)
+        let (socket, parts) = (self.udp.as_fd(), [IoSlice::new(datagram)]);
+        Ok(self.sources.send(socket, &parts, None, to, flags)?)
     }
 
     /// Sends datagrams, with one call for those of equal size. Returns the number of failures.
-    pub(super) fn send_all(
-        &self,
-        datagrams: &[IoSlice<'_>],
-        to: SocketAddr,
-        gso_fallback: &GsoFallback,
-    ) -> u64 {
+    pub(super) fn send_all(&self, datagrams: &[IoSlice<'_>], delivery: Delivery<'_>) -> u64 {
         let (mut failed, mut remaining) = (0, datagrams);
         while !remaining.is_empty() {
             let (batch, next) = remaining.split_at(gso_batch_len(remaining));
-            failed += self.send_batch(batch, to, gso_fallback);
+            failed += self.send_batch(batch, delivery);
             remaining = next;
         }
         failed
     }
 
-    fn send_batch(&self, batch: &[IoSlice<'_>], to: SocketAddr, gso_fallback: &GsoFallback) -> u64 {
+    fn send_batch(&self, batch: &[IoSlice<'_>], delivery: Delivery<'_>) -> u64 {
+        let gso_fallback = delivery.gso_fallback;
         if batch.len() > 1 && !gso_fallback.is_active() {
             let segment_size = u16::try_from(batch[0].len()).ok();
-            match self.send_message(batch, segment_size.as_ref(), to, MsgFlags::empty()) {
+            match self.send_message(batch, segment_size.as_ref(), delivery) {
                 Ok(()) => return 0,
                 Err(error @ (Errno::EIO | Errno::EMSGSIZE | Errno::EINVAL | Errno::EOPNOTSUPP)) => {
                     tracing::info!(%error, "the underlay rejected a GSO batch; sending single datagrams for a while");
@@ -139,7 +151,7 @@ impl TunnelSocket {
         }
         batch
             .chunks(1)
-            .map(|one| u64::from(self.send_message(one, None, to, MsgFlags::empty()).is_err()))
+            .map(|one| u64::from(self.send_message(one, None, delivery).is_err()))
             .sum()
     }
 
@@ -147,11 +159,33 @@ impl TunnelSocket {
         &self,
         parts: &[IoSlice<'_>],
         segment_size: Option<&u16>,
-        to: SocketAddr,
-        flags: MsgFlags,
+        Delivery {
+            to, source, flags, ..
+        }: Delivery<'_>,
     ) -> nix::Result<()> {
-        self.sources
-            .send(self.udp.as_fd(), parts, segment_size, to, flags)
+        let Some(source) = source else {
+            return self
+                .sources
+                .send(self.udp.as_fd(), parts, segment_size, to, flags);
+        };
+        let address = |ip: Ipv4Addr| libc::in_addr {
+            s_addr: u32::from_ne_bytes(ip.octets()),
+        };
+        let info = libc::in_pktinfo {
+            ipi_ifindex: 0,
+            ipi_spec_dst: address(source),
+            ipi_addr: address(Ipv4Addr::UNSPECIFIED),
+        };
+        let mut controls = vec![ControlMessage::Ipv4PacketInfo(&info)];
+        controls.extend(segment_size.map(ControlMessage::UdpGsoSegments));
+        sendmsg(
+            self.udp.as_raw_fd(),
+            parts,
+            &controls,
+            flags,
+            Some(&SockaddrStorage::from(to)),
+        )
+        .map(drop)
     }
 }
 
@@ -185,10 +219,14 @@ pub(super) struct ReceiveBuffers {
     messages: Vec<ReceivedMessage>,
 }
 
-struct ReceivedMessage {
+/// Datagrams of one sender. All have the same size, except for a shorter last one.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ReceivedMessage {
     length: usize,
-    segment_size: usize,
-    from: SocketAddr,
+    pub(super) segment_size: usize,
+    pub(super) from: SocketAddr,
+    /// Only known to a socket with the option `IP_PKTINFO`.
+    pub(super) to: Option<Ipv4Addr>,
 }
 
 impl ReceiveBuffers {
@@ -219,12 +257,18 @@ impl ReceiveBuffers {
             None,
         )?;
         for message in received {
-            let segment_size = message.cmsgs().ok().and_then(|mut control_messages| {
-                control_messages.find_map(|control_message| match control_message {
-                    ControlMessageOwned::UdpGroSegments(size) => usize::try_from(size).ok(),
-                    _ => None,
-                })
-            });
+            let (mut segment_size, mut to) = (None, None);
+            for control_message in message.cmsgs().into_iter().flatten() {
+                match control_message {
+                    ControlMessageOwned::UdpGroSegments(size) => {
+                        segment_size = usize::try_from(size).ok()
+                    }
+                    ControlMessageOwned::Ipv4PacketInfo(info) => {
+                        to = Some(info.ipi_addr.s_addr.to_ne_bytes().into())
+                    }
+                    _ => {}
+                }
+            }
             let from = socket.sources.record(&message);
             // Messages without an address keep their place, because each place corresponds to a buffer.
             self.messages.push(ReceivedMessage {
@@ -233,23 +277,19 @@ impl ReceiveBuffers {
                     .filter(|size| *size > 0)
                     .unwrap_or(message.bytes.max(1)),
                 from: from.unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0))),
+                to,
             });
         }
         Ok(())
     }
 
-    /// Returns the bytes of each message, the size of the datagrams in them, and the sender.
-    pub(super) fn messages(&mut self) -> impl Iterator<Item = (&mut [u8], usize, SocketAddr)> {
-        self.buffers
+    /// Returns each message with its bytes.
+    pub(super) fn messages(&mut self) -> impl Iterator<Item = (&mut [u8], ReceivedMessage)> {
+        let all = self
+            .buffers
             .chunks_exact_mut(MAX_DATAGRAM)
-            .zip(&self.messages)
-            .map(|(bytes, message)| {
-                (
-                    &mut bytes[..message.length],
-                    message.segment_size,
-                    message.from,
-                )
-            })
+            .zip(&self.messages);
+        all.map(|(bytes, message)| (&mut bytes[..message.length], *message))
     }
 }
 

@@ -18,6 +18,7 @@ use super::demux::QUEUE_LEN;
 use super::engine::{TunnelEngine, stopped_error};
 use super::interruption::InterruptionMonitor;
 use super::outbound::MAX_PACKET;
+use super::relay::RelayPort;
 use super::saved_tunnel::SavedTunnel;
 use super::socket::{TunnelSocket, bind_shared_sockets};
 use super::source_addresses::SourceAddresses;
@@ -216,6 +217,10 @@ impl UserspaceTunnel {
     #[must_use]
     pub fn demux_channel(&self) -> DemuxChannel {
         self.demux_channel.clone()
+    }
+
+    pub(crate) fn relay_port(&self) -> Result<RelayPort> {
+        RelayPort::new(&self.engine.sockets[0], &self.engine.relay)
     }
 
     pub(crate) fn public_key(&self) -> PublicKey {

@@ -43,6 +43,14 @@ fn idle_traffic_per_node_does_not_grow_with_the_cluster() {
 }
 
 #[test]
+fn relays_cost_no_traffic_while_all_paths_are_direct() {
+    let world = || GossipWorld::converged(1, 1_000, 0);
+    let [without, with] =
+        [world(), world().with_relays()].map(|mut world| idle_bytes_per_node(&mut world));
+    assert!(with <= without + without / 20, "{without} and {with} bytes");
+}
+
+#[test]
 fn a_new_link_costs_two_datagrams() {
     let [linked, unlinked] = [
         idle_bytes_per_node(&mut GossipWorld::converged(1, 300, 2)),

@@ -6,6 +6,7 @@ mod chaos;
 mod failures;
 mod keys;
 mod large;
+mod relays;
 mod replication;
 mod roles;
 mod world;

@@ -16,6 +16,7 @@ use std::time::Duration;
 use arpanet_core::admission::{ClusterKeys, PasswordVerifier};
 use arpanet_core::discovery::{Member, MemberState, Record};
 use arpanet_core::roster::{Role, Roster, RosterEntry};
+use arpanet_core::transport::{relayed_address, relayed_node};
 use arpanet_core::{NodeAddr, Result};
 use arpanet_gossip::engine::converged_cluster::ConvergedCluster;
 use arpanet_gossip::engine::{GossipEvent, OperationId, OperationResult};
@@ -123,6 +124,7 @@ pub struct GossipWorld {
     pub step: Duration,
     pub recording: Vec<(SocketAddr, SocketAddr, Vec<u8>)>,
     pub is_recording: bool,
+    has_relays: bool,
     queue: BTreeMap<(Duration, u64), ScheduledEvent>,
     next_event_id: u64,
     hosts_by_endpoint: HashMap<SocketAddr, u16>,
@@ -146,6 +148,7 @@ impl GossipWorld {
             step: ms(10),
             recording: Vec::new(),
             is_recording: false,
+            has_relays: false,
             queue: BTreeMap::new(),
             next_event_id: 0,
             hosts_by_endpoint: HashMap::new(),
@@ -264,7 +267,7 @@ impl GossipWorld {
         if let Some(keys) = host.keys.clone() {
             (membership.key, membership.password_verifier) = (keys.key, keys.password_verifier);
         }
-        let engine = GossipEngine::new(
+        let mut engine = GossipEngine::new(
             self.config.clone(),
             &membership,
             &signing_key(index),
@@ -273,8 +276,38 @@ impl GossipWorld {
             seed,
         )
         .unwrap();
+        if self.has_relays {
+            engine.enable_relays();
+        }
         host.engine = Some(engine);
         self.process_output(index);
+    }
+
+    /// Lets each running host forward datagrams between those that it reaches.
+    pub fn with_relays(mut self) -> Self {
+        self.has_relays = true;
+        for engine in self.hosts.values_mut().flat_map(|host| &mut host.engine) {
+            engine.enable_relays();
+        }
+        self
+    }
+
+    fn send_through_relay(&mut self, from: u16, to: u16, datagram: Vec<u8>) {
+        let at = |index: u16| self.hosts[&index].endpoint.unwrap();
+        let connects = |relay: u16, end: u16| {
+            relay != end
+                && !self.cuts.contains(&(at(relay), at(end)))
+                && !self.cuts.contains(&(at(end), at(relay)))
+        };
+        let has_relay = self
+            .running()
+            .into_iter()
+            .any(|relay| connects(relay, from) && connects(relay, to));
+        let (to, from) = (at(to), relayed_address(addr(from)));
+        if has_relay && !self.rng.random_bool(self.loss) {
+            let at = self.now + 2 * self.rng.random_range(self.delay.0..=self.delay.1);
+            self.schedule(at, ScheduledEvent::DatagramArrives { to, from, datagram });
+        }
     }
 
     /// Stops a node without notice. Its stored state stays.
@@ -721,6 +754,10 @@ impl GossipWorld {
             if self.is_recording {
                 self.recording
                     .push((from, transmit.to, transmit.datagram.clone()));
+            }
+            if let Some(node) = relayed_node(transmit.to) {
+                self.send_through_relay(index, node.index(), transmit.datagram);
+                continue;
             }
             if self.cuts.contains(&(from, transmit.to)) || self.rng.random_bool(self.loss) {
                 continue;

@@ -128,6 +128,30 @@ fn with_compose_5() {
     }
 }
 
+/// The crash comes after the start of `web` has returned, so Compose sees it while it waits for the dependency.
+const LATE_CRASH_FILE: &str = r#"
+name: shop
+x-base: &base {image: arpanet2-lab, init: true, restart: unless-stopped, environment: [VERSION]}
+services:
+  web:
+    <<: *base
+    deploy: {replicas: 2}
+    command: sh -c '[ $$VERSION = 1 ] || { sleep 7; echo FATAL; exit 1; }; touch /tmp/ok; exec sleep 900'
+    healthcheck: {test: test -e /tmp/ok, interval: 1s, start_period: 1m}
+  worker: {<<: *base, command: sleep 900, depends_on: {web: {condition: service_healthy}}}
+"#;
+
+#[arpanet_live::needs(docker, current-docker)]
+#[test]
+fn up_reports_the_rollback_of_a_dependency() {
+    let project = Project::new(Compose::V2);
+    std::fs::write(project.path("compose.yaml"), LATE_CRASH_FILE).unwrap();
+    project.run("node1", "VERSION=1 docker compose up -d");
+    let output = project.try_run("node1", "VERSION=2 docker compose up -d");
+    assert_contains(&output.err, &["shop/web was rolled back", "FATAL"]);
+    assert_eq!(running(&project), "web-1=1 web-2=1 worker-1=1");
+}
+
 /// nginx comes from the host. Without an early stop signal, `up` would last for the grace period.
 const KEEP_ALIVE_FILE: &str = r#"
 name: shop

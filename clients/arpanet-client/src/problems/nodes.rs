@@ -154,7 +154,7 @@ pub(super) fn of_links(state: &ClusterState) -> Vec<Problem> {
         if !peers.is_empty() {
             let names = abbreviate(peers.iter().map(|peer| state.describe(*peer)), ", ");
             let message = format!("node {} has no link to {names}", state.describe(node));
-            let hint = "run `arpanet2 doctor` on both hosts; if it finds nothing, a firewall between them may drop the port of the tunnel";
+            let hint = "run `arpanet2 doctor` on both hosts; if it finds nothing, a firewall between them may drop the port of the tunnel, and no other node relays for them";
             let detail = "The nodes are alive, but their containers cannot reach each other.";
             let problem = Problem::new(ProblemKind::NodesDisconnected, Failure, message, hint);
             problems.push(

@@ -106,7 +106,6 @@ fn each_route_between_nodes_is_classified() {
 #[tokio::test(start_paused = true)]
 async fn other_spellings_of_a_route_gain_nothing() {
     let cluster = SimulatedCluster::start().await;
-    let guess = arpanet_testkit::engine::filters(&json!({"label": ["arpanet.check=exec:x"]}));
     for (path, headers) in [
         ("/containers/x%2Farchive%3F/json", ""),
         ("/containers/../json", ""),
@@ -119,10 +118,32 @@ async fn other_spellings_of_a_route_gain_nothing() {
             "/containers/json",
             "Connection: Upgrade\r\nUpgrade: tcp\r\n",
         ),
-        (&format!("/containers/json?{guess}"), ""),
     ] {
         let response = respond(&cluster, Access::Logs, &format!("GET {path}"), headers).await;
         assert!(response.starts_with("HTTP/1.0 403"), "{path}: {response}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_filter_confirms_a_guess_of_a_hidden_value() {
+    let cluster = SimulatedCluster::start().await;
+    for (filters, expected) in [
+        (
+            json!({"label": ["arpanet.check=exec:x"]}),
+            r#"filter by \"arpanet.check\""#,
+        ),
+        (json!({"volume": ["/etc/keys"]}), r#"filter by \"volume\""#),
+        (
+            json!({"label": ["traefik.enable=true"], "status": ["running"]}),
+            "HTTP/1.0 200",
+        ),
+    ] {
+        let line = format!(
+            "GET /containers/json?{}",
+            arpanet_testkit::engine::filters(&filters)
+        );
+        let response = respond(&cluster, Access::Logs, &line, "").await;
+        assert!(response.contains(expected), "{response}");
     }
 }
 
@@ -212,6 +233,11 @@ async fn up_warns_about_mounts_that_only_seem_harmless() {
         (
             mounting("/var/run/:/host:ro").label("arpanet.socket", "read-only"),
             Some("mounts /var/run, which contains"),
+        ),
+        (proxy(""), Some("an empty label")),
+        (
+            mounting("/run/docker.sock:/docker.sock").label("arpanet.sockets", "read-only"),
+            Some("the unknown label"),
         ),
         (mounting("/run/docker.sock:/docker.sock"), None),
         (proxy("cluster"), None),

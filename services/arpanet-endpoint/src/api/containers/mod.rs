@@ -20,7 +20,7 @@ use super::compose::command::{is_from_compose, starts};
 use super::images::containers::translate_inspected;
 use super::networks::ids;
 use super::{DockerApi, compose};
-use crate::docker::{Container, Json};
+use crate::docker::{Container, Json, Status};
 use crate::error::Result;
 use crate::files::{copies, uploads};
 use crate::inventory::{Found, Inventories};
@@ -88,6 +88,9 @@ async fn call_in_command(
             Ok(response::done())
         }
         Err(error) if is_step && (is_compose || action == "start") => {
+            if action == "json" {
+                api.commands.check_after_deploy(reference).await?;
+            }
             Err(api.commands.fail(reference, error, is_compose).await)
         }
         result => result,
@@ -225,6 +228,9 @@ async fn call_live(
             let shown = Container::new(present(site, engine, container, &request).await);
             if is_compose {
                 api.commands.note_inspection(&shown);
+                if shown.status() == Status::Ended || shown.has_health("unhealthy") {
+                    api.commands.check_after_deploy(shown.id()).await?;
+                }
             }
             Ok(response::ok(&shown.json))
         }

@@ -31,6 +31,10 @@ const PARAMETERS: [&str; 13] = [
     "verbose",
 ];
 
+/// The filters that test only visible fields, separated by spaces. `volume` is not among them.
+const FILTERS: &str = "ancestor before container daemon dangling driver event exited expose health id image is-task label name network publish \
+    reference scope since status type until";
+
 /// How a request is served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Grant {
@@ -46,7 +50,8 @@ pub(crate) enum Grant {
 /// The status 403, with the label that would allow the request.
 pub(crate) fn decide(access: Access, request: &Request) -> Result<Grant> {
     let (method, path) = (&request.method, &request.path);
-    let view = view_of(request);
+    let filter = revealing_filter(request);
+    let view = view_of(request).filter(|_| filter.is_none());
     let needed = match view {
         _ if path == PUSH_PATH => Access::Host,
         _ if path.starts_with(PEER_PREFIX) => Access::Node,
@@ -69,8 +74,9 @@ pub(crate) fn decide(access: Access, request: &Request) -> Result<Grant> {
             "{method} {path} is not part of Docker's API, and this socket does not serve it"
         )));
     }
+    let filter = filter.map_or_else(String::new, |name| format!(" with a filter by {name:?}"));
     let error = forbidden(format!(
-        "the label {name}={access} of this container does not allow {method} {path}"
+        "the label {name}={access} of this container does not allow {method} {path}{filter}"
     ));
     Err(match needed {
         Access::Logs => error.with_hint(format!("{name}=logs allows that")),
@@ -81,6 +87,18 @@ pub(crate) fn decide(access: Access, request: &Request) -> Result<Grant> {
     })
 }
 
+/// Returns the name of a filter or label with which the request would confirm a guess of a hidden value.
+fn revealing_filter(request: &Request) -> Option<String> {
+    let filters = request.query.filters();
+    let mut names = filters.0.keys().map(String::as_str);
+    let mut labels =
+        (filters.0.values().flatten()).filter_map(|value| Some(value.split_once('=')?.0));
+    names
+        .find(|name| !FILTERS.split_whitespace().any(|own| own == *name))
+        .or_else(|| labels.find(|name| !view::shows_label(name)))
+        .map(str::to_owned)
+}
+
 /// Returns `None` unless a restricted kind can have the request. Many other routes use `GET`, too, and return files or secrets.
 fn view_of(request: &Request) -> Option<View> {
     let is_name = |name: &str| {
@@ -89,15 +107,7 @@ fn view_of(request: &Request) -> Option<View> {
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
     };
-    // A filter would confirm a guess of a hidden value.
-    let is_guess = |filter: &String| {
-        filter
-            .split_once('=')
-            .is_some_and(|(name, _)| !view::shows_label(name))
-    };
-    if request.headers.contains_key(UPGRADE)
-        || request.query.filters().0.values().flatten().any(is_guess)
-    {
+    if request.headers.contains_key(UPGRADE) {
         return None;
     }
     let parts = Vec::from_iter(request.path.strip_prefix('/')?.split('/'));

@@ -35,10 +35,24 @@ pub(in crate::decisions) fn warn_about_mounts(survey: &Survey, node: NodeAddr) -
             "mounts {source}, which contains {content}; that makes it root on all hosts, also with :ro"
         ));
     }
-    let seems_restricted = mounts
-        .iter()
-        .any(|mount| mount.is_docker_socket() && !mount.is_writable);
-    (seems_restricted && !own.is_set(label::SOCKET) && policy::socket_access(own) == Ok(Some(Access::Container))).then(|| {
-        format!("is root on all hosts, because :ro does not limit the Docker socket; the label {}=read-only does", label::SOCKET)
-    })
+    let socket = mounts.iter().find(|mount| mount.is_docker_socket())?;
+    if !own.setting(label::SOCKET).is_empty()
+        || policy::socket_access(own) != Ok(Some(Access::Container))
+    {
+        return None;
+    }
+    let is_meant = |name: &&String| {
+        let name = name.to_lowercase();
+        name.contains("arpanet") && name.contains("soc")
+    };
+    let cause = match own.0.as_object().and_then(|all| all.keys().find(is_meant)) {
+        Some(name) if name == label::SOCKET => "an empty label".to_owned(),
+        Some(name) => format!("the unknown label {name:?}"),
+        None if !socket.is_writable => ":ro".to_owned(),
+        None => return None,
+    };
+    Some(format!(
+        "is root on all hosts, because {cause} does not limit the Docker socket; the label {}=read-only does",
+        label::SOCKET
+    ))
 }

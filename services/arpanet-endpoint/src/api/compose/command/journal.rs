@@ -199,6 +199,16 @@ impl Journal {
         parts.any(|part| part.id == reference || Some(&*part.replica) == replica)
     }
 
+    /// Whether a detached deploy is under way for the service of a new container.
+    pub(super) fn is_detached(&self, id: &str) -> bool {
+        let new = self.created.iter().find(|new| new.part.id == id);
+        new.is_some_and(|new| {
+            (self.deploys.values()).any(|(service, progress)| {
+                service == new.part.service() && *progress == Progress::Detached
+            })
+        })
+    }
+
     pub(super) fn successor_of(&self, stopped: &Part) -> Option<&Created> {
         self.created
             .iter()

@@ -454,6 +454,20 @@ impl Commands {
         }
     }
 
+    /// Same as [`check`](Self::check), after the end of the detached deploys of a container's service.
+    ///
+    /// Compose can see a successor fail before its rollback has ended. It would then report only that, without the cause and the log.
+    pub(in crate::api) async fn check_after_deploy(&self, reference: &str) -> Result<()> {
+        let is_deployed = |command: &Arc<Command>| command.journal.lock().is_detached(reference);
+        if let Some(command) = self.with_container(reference).filter(is_deployed) {
+            let (_activity, deadline) = (command.begin_activity(), Instant::now() + UNDO_TIMEOUT);
+            while is_deployed(&command) && Instant::now() < deadline {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        self.check(reference).await
+    }
+
     /// Undoes the command with a container after a request for that has failed. Returns the error for the client.
     pub(in crate::api) async fn fail(
         &self,

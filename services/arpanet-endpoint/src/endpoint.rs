@@ -18,8 +18,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
+use crate::api::access::{Grant, decide};
 use crate::api::{self, DockerApi};
-use crate::decisions::access::{Grant, decide};
 use crate::deployments::ServiceApi;
 use crate::images::ImageCatalog;
 use crate::inventory::{Inventories, applications};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use serde_json::json;
 
+use crate::api::access::PUSH_PATH;
 use crate::api::images::push;
-use crate::decisions::access::PUSH_PATH;
 use crate::error::{Error, Result};
 use crate::files::copies::{self, CopyFiles};
 use crate::files::originals::{self, ReadFiles};

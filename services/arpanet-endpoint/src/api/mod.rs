@@ -2,6 +2,7 @@
 //!
 //! Only [`compose`] knows in which order Compose sends its requests, and what it must see meanwhile.
 
+pub(crate) mod access;
 mod compose;
 mod containers;
 mod events;

@@ -8,8 +8,8 @@ use hyper::body::Frame;
 use hyper::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 
 use super::DockerApi;
-use crate::decisions::access::reduce;
-use crate::decisions::access::view::View;
+use super::access::reduce;
+use super::access::view::View;
 use crate::error::Result;
 use crate::transport::response::{self, check_status, json_line};
 use crate::transport::{JsonLines, Request, Response};

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use arpanet_core::replacement::Suffix;
 use arpanet_core::{ErrorKind, NodeAddr, label};
 
-use super::access::warnings::warn_about_mounts;
 use super::fit::{ASSUMED_MEMORY_BYTES, Demands, Host};
 use super::global;
 use super::occupants::{self, Creation, Occupant};
 use super::overlap::Succession;
 use super::placement::{Candidate, Needs, Placement, place};
+use super::privileges::warn_about_mounts;
 use super::publication::Publication;
 use super::rewrite::Rewrite;
 use super::survey::Survey;

@@ -13,7 +13,6 @@
 //! | Which containers move, and where to? | [`moves`] |
 //! | What is the next step of a replacement? | [`steps`] |
 
-pub(crate) mod access;
 pub(crate) mod creation;
 pub(crate) mod fit;
 pub(crate) mod global;
@@ -23,6 +22,7 @@ pub(crate) mod overlap;
 pub mod placement;
 pub(crate) mod portability;
 pub(crate) mod ports;
+mod privileges;
 mod publication;
 pub(crate) mod replicas;
 pub(crate) mod request;

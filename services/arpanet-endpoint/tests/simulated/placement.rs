@@ -87,7 +87,7 @@ async fn follows_constraints_and_ties() {
         ),
         (
             plain("new").label("arpanet.socket", "no"),
-            ["400", "use cluster or engine"],
+            ["400", "use read-only, logs, cluster or engine"],
         ),
         (plain("new").on(1), ["no node fits", "node-0-2 is drained"]),
         (

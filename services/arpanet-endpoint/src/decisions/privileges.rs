@@ -4,12 +4,12 @@ use std::path::Path;
 
 use arpanet_core::{NodeAddr, label};
 
-use crate::decisions::survey::Survey;
+use super::survey::Survey;
 use crate::docker::{Mount, labels};
 use crate::model::{Access, policy};
 
 /// Returns a clause about a new container on a node. Only the first replica of a service gets one.
-pub(in crate::decisions) fn warn_about_mounts(survey: &Survey, node: NodeAddr) -> Option<String> {
+pub(super) fn warn_about_mounts(survey: &Survey, node: NodeAddr) -> Option<String> {
     let (own, mounts) = (survey.request.labels(), &survey.request.mounts);
     let info = survey
         .nodes

@@ -1,7 +1,6 @@
 //! Decides what each kind of client may request. Restricted kinds get only listed routes, parameters and [fields](view).
 
 pub(crate) mod view;
-pub(super) mod warnings;
 
 use arpanet_core::label;
 use hyper::header::UPGRADE;

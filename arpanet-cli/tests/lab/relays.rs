@@ -276,7 +276,7 @@ fn the_kernel_takes_a_relay_for_a_cut_and_for_its_blocked_port() {
     let switch = lab.hosts.switch_namespace().unwrap();
     let set_rule = |verb: &str| {
         let line = format!(
-            "rule {verb} priority 50 iif node1 to 192.168.8.121 ipproto udp dport 51821 blackhole"
+            "rule {verb} priority 50 iif node1 to 192.168.8.121 ipproto 17 dport 51821 blackhole"
         );
         let status = switch.run(|| {
             std::process::Command::new("/usr/bin/ip")

@@ -180,5 +180,5 @@ fn checks_the_servers_behind_the_stub_of_resolved() {
     let lab = TestLab::start(1);
     write(&lab, "nameserver 127.0.0.53");
     lab.shell("node1", "mkdir -p /run/systemd/resolve && echo nameserver 10.255.0.53 > /run/systemd/resolve/resolv.conf");
-    lab.expect_findings("node1", 1, &["10.255.0.53"]);
+    lab.expect_error("node1", "boot 0.53 Apples", 1, &["DNS server 10.255.0.53"]);
 }

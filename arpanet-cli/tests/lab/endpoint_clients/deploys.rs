@@ -59,11 +59,8 @@ fn no_request_fails(shop: &Shop) {
             });
         }
         load.expect_no_failure(step);
-        assert_eq!(
-            names(shop),
-            lines("api-1\napi-2\napi-3\nclient-1\ndb-1\nplain-1\nproxy-1\nsingle-1"),
-            "{step}"
-        );
+        let expected = lines("api-1\napi-2\napi-3\nclient-1\ndb-1\nplain-1\nproxy-1\nsingle-1");
+        wait_for(step, || names(shop), |names| *names == expected);
     };
 
     let mut addresses = BTreeSet::new();
@@ -117,6 +114,10 @@ fn no_request_fails(shop: &Shop) {
             );
         });
         super::wait_for_all_engines(&shop.lab);
+        // The entry node has forgotten what it has set aside, which therefore stays for an hour.
+        for host in HOSTS.into_iter().filter(|_| restarted == "node1") {
+            shop.lab.try_docker(host, "rm -f shop-plain-1.set-aside");
+        }
         up(shop, "node2", &variables);
         expect_version(&format!("restart of {restarted}"), version);
     }

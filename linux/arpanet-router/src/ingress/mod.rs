@@ -2,6 +2,7 @@
 //!
 //! Nothing is installed until the cluster has a public port. Everything outlives the process.
 
+mod connections;
 mod forward_chain;
 mod host;
 mod host_ports;
@@ -27,15 +28,13 @@ use arpanet_core::blocking::run_blocking;
 use arpanet_core::ingress::{IngressPlan, IngressPort, PublicPort};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::nftables::Table;
-use arpanet_netlink::{TrackedConnection, TransportProtocol};
 use tokio::time::Instant;
 
 use self::host::HostIngress;
 pub(crate) use self::host::remove as remove_from_host;
 pub use self::inline_form::client_prefix;
-use self::keys::{TABLE_NAME, port_key};
 use self::reservations::Reservations;
-use self::router_policy::{CONNECTIONS, OverlayPath, TUNNEL_OVERHEAD, TUNNEL_REMOTE};
+use self::router_policy::{OverlayPath, TUNNEL_OVERHEAD, TUNNEL_REMOTE};
 use self::table_cache::TableCache;
 use crate::router::Router;
 use crate::routing_policy::mac_address_for;
@@ -109,9 +108,7 @@ impl Router {
             return Ok(BTreeMap::new());
         }
         let router = self.namespace().clone();
-        let counters = run_blocking(move || Table::new(TABLE_NAME).counters(&router, CONNECTIONS));
-        let counters = counters.await?;
-        let count = |port| counters.get(&port_key(port)).copied().unwrap_or(0);
+        let count = run_blocking(move || connections::counts(&router)).await?;
         Ok(plan.ports.keys().map(|it| (*it, count(*it))).collect())
     }
 
@@ -179,14 +176,13 @@ impl Router {
             }
             ingress.instances.insert(*ip, ports.clone());
         }
-        if ingress
-            .tracked
-            .as_ref()
-            .is_none_or(|old| loses_target(old, plan))
-        {
-            let (router, plan) = (self.namespace().clone(), Arc::clone(plan));
-            run_blocking(move || router.delete_connections(|it| must_move(&plan, it))).await?;
-        }
+        let (router, earlier, current) = (
+            self.namespace().clone(),
+            ingress.tracked.clone(),
+            Arc::clone(plan),
+        );
+        run_blocking(move || connections::delete_stale(&router, earlier.as_deref(), &current))
+            .await?;
         ingress.tracked = Some(Arc::clone(plan));
         Ok(())
     }
@@ -261,24 +257,4 @@ impl Router {
         state.has_ingress_rule ^= result.is_err();
         result
     }
-}
-
-fn loses_target(old: &IngressPlan, new: &IngressPlan) -> bool {
-    old.ports.iter().any(|(port, old)| {
-        new.ports.get(port).is_none_or(|new| {
-            !old.live.is_subset(&new.live)
-                || old.targets.keys().any(|it| !new.targets.contains_key(it))
-        })
-    })
-}
-
-/// Whether the next packet of a connection must choose another instance: that of a UDP flow, or a repeated SYN.
-fn must_move(plan: &IngressPlan, connection: &TrackedConnection) -> bool {
-    let port = keys::port(connection.protocol, connection.destination.port());
-    let (all, server) = (plan.ports.get(&port), &connection.server);
-    *connection.destination.ip() == INGRESS_ADDRESS
-        && match connection.protocol {
-            TransportProtocol::Udp => !all.is_some_and(|all| all.live.contains(server)),
-            _ => !connection.has_reply && !all.is_some_and(|all| all.targets.contains_key(server)),
-        }
 }

@@ -1,0 +1,110 @@
+//! Counts the router's tracked connections of ingress, and deletes those whose instance has left. All functions block.
+
+use arpanet_core::Result;
+use arpanet_core::ingress::{IngressPlan, PortTargets, PublicPort};
+use arpanet_netlink::nftables::Table;
+use arpanet_netlink::{Namespace, TrackedConnection, TransportProtocol};
+
+use super::INGRESS_ADDRESS;
+use super::keys::{self, TABLE_NAME, port_key};
+use super::router_policy::CONNECTIONS;
+
+/// Reads how many connections each port has accepted since the router's table was created.
+pub(super) fn counts(router: &Namespace) -> Result<impl Fn(PublicPort) -> u64 + use<>> {
+    let counters = Table::new(TABLE_NAME).counters(router, CONNECTIONS)?;
+    Ok(move |port| counters.get(&port_key(port)).copied().unwrap_or(0))
+}
+
+/// Deletes the connections that must choose another instance. `earlier` is the plan of the last successful call.
+pub(super) fn delete_stale(
+    router: &Namespace,
+    earlier: Option<&IngressPlan>,
+    plan: &IngressPlan,
+) -> Result<()> {
+    if let Some(earlier) = earlier
+        && !can_have_stale(earlier, plan, || counts(router))?
+    {
+        return Ok(());
+    }
+    router.delete_connections(|connection| must_move(plan, connection))
+}
+
+/// A search reads the connections of the whole host, which takes milliseconds even if there are few.
+///
+/// It is therefore skipped for a TCP port that no client has used on this node. A UDP flow has no end, and can be older than the counts.
+fn can_have_stale<C: Fn(PublicPort) -> u64>(
+    earlier: &IngressPlan,
+    plan: &IngressPlan,
+    read_counts: impl FnOnce() -> Result<C>,
+) -> Result<bool> {
+    let none = PortTargets::default();
+    let loses_instance = |(port, old): &(&PublicPort, &PortTargets)| {
+        let new = plan.ports.get(port).unwrap_or(&none);
+        match port.is_udp() {
+            true => !old.live.is_subset(&new.live),
+            false => old.targets.keys().any(|it| !new.targets.contains_key(it)),
+        }
+    };
+    let ports = Vec::from_iter(earlier.ports.iter().filter(loses_instance));
+    if ports.is_empty() {
+        return Ok(false);
+    }
+    let count = read_counts()?;
+    Ok((ports.iter()).any(|(port, _)| port.is_udp() || count(**port) > 0))
+}
+
+/// Whether the next packet of a connection must choose another instance: that of a UDP flow, or a repeated SYN.
+fn must_move(plan: &IngressPlan, connection: &TrackedConnection) -> bool {
+    let port = keys::port(connection.protocol, connection.destination.port());
+    let (all, server) = (plan.ports.get(&port), &connection.server);
+    *connection.destination.ip() == INGRESS_ADDRESS
+        && match connection.protocol {
+            TransportProtocol::Udp => !all.is_some_and(|all| all.live.contains(server)),
+            _ => !connection.has_reply && !all.is_some_and(|all| all.targets.contains_key(server)),
+        }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddrV4;
+
+    use arpanet_core::NodeAddr;
+
+    use super::*;
+
+    fn plan(port: PublicPort, is_target: bool, is_live: bool) -> IngressPlan {
+        let instance: SocketAddrV4 = "10.1.0.2:80".parse().unwrap();
+        let target = (instance, NodeAddr::new(0, 2).unwrap());
+        let targets = PortTargets::new(
+            is_target.then_some(target).into_iter().collect(),
+            is_live.then_some(instance).into_iter().collect(),
+        );
+        let mut plan = IngressPlan::default();
+        plan.ports.insert(port, targets);
+        plan
+    }
+
+    fn searches(earlier: &IngressPlan, plan: &IngressPlan, count: u64) -> bool {
+        can_have_stale(earlier, plan, || Ok(move |_| count)).unwrap()
+    }
+
+    #[test]
+    fn searches_for_syns_when_a_used_port_loses_a_target() {
+        let port = PublicPort::tcp(80);
+        let (serving, retired) = (plan(port, true, true), plan(port, false, true));
+        assert!(searches(&serving, &retired, 1));
+        assert!(searches(&serving, &IngressPlan::default(), 1));
+        assert!(!searches(&serving, &retired, 0));
+        assert!(!searches(&retired, &serving, 1));
+        assert!(!searches(&retired, &plan(port, false, false), 1));
+    }
+
+    #[test]
+    fn searches_for_flows_when_an_instance_ends_whatever_the_count() {
+        let port = PublicPort::udp(53);
+        let (serving, retired) = (plan(port, true, true), plan(port, false, true));
+        assert!(searches(&retired, &plan(port, false, false), 0));
+        assert!(searches(&serving, &IngressPlan::default(), 0));
+        assert!(!searches(&serving, &retired, 1));
+    }
+}

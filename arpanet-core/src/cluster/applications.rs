@@ -1,12 +1,34 @@
 //! What the cluster endpoint reports to the cluster logic: the applications, and the containers that must get no traffic.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use super::Cluster;
 use super::node_view::NodeView;
 use crate::application::Applications;
 use crate::{ContainerName, NodeAddr};
+
+type Describe = Box<dyn FnOnce() -> Arc<Applications> + Send>;
+
+/// Applications that are computed when they are first read. Clones share the result.
+#[derive(Debug, Clone)]
+pub(super) struct LazyApplications(Arc<LazyLock<Arc<Applications>, Describe>>);
+
+impl LazyApplications {
+    fn new(describe: impl FnOnce() -> Applications + Send + 'static) -> Self {
+        Self(Arc::new(LazyLock::new(Box::new(|| Arc::new(describe())))))
+    }
+
+    pub(super) fn into_value(self) -> Arc<Applications> {
+        Arc::clone(&self.0)
+    }
+}
+
+impl Default for LazyApplications {
+    fn default() -> Self {
+        Self::new(Applications::default)
+    }
+}
 
 impl NodeView {
     pub(super) fn is_hidden(&self, node: NodeAddr, container: &ContainerName) -> bool {
@@ -18,13 +40,21 @@ impl Cluster {
     /// Returns the services and the data of all Docker engines. They are empty until [`set_applications`](Self::set_applications).
     #[must_use]
     pub fn applications(&self) -> Arc<Applications> {
-        Arc::clone(&self.node.applications.borrow())
+        let current = self.node.applications.borrow().clone();
+        current.into_value()
     }
 
-    /// Replaces the applications of this node's reports and events. The cluster endpoint calls this after each change.
+    /// Replaces the applications of this node's reports and events.
     pub fn set_applications(&self, applications: Applications) {
-        let applications = Arc::new(applications);
-        (self.node.applications).send_if_modified(|it| std::mem::replace(it, applications) != *it);
+        self.set_applications_with(|| applications);
+    }
+
+    /// Like [`set_applications`](Self::set_applications), but the first reader computes them. The cluster endpoint calls this after each change.
+    ///
+    /// `describe` never runs if a later call replaces it first. It must not own this cluster, which would then never be dropped, nor read its applications.
+    pub fn set_applications_with(&self, describe: impl FnOnce() -> Applications + Send + 'static) {
+        let applications = LazyApplications::new(describe);
+        self.node.applications.send_replace(applications);
     }
 
     /// Replaces the containers that get no connections from this node's ingress and redirects. Their addresses yield to other containers.

@@ -100,7 +100,6 @@ use self::reconcile::{AppliedState, ContainerResolvers};
 use self::remote::UnconfirmedRuns;
 use self::state_events::EventFeed;
 use crate::admission::{Admission, MembershipStore};
-use crate::application::Applications;
 use crate::network::SubnetPool;
 use crate::{
     AppNet, Discovery, Error, ErrorKind, KeyValue, NodeAddr, NodeName, Overlay, Prober, Result,
@@ -193,7 +192,7 @@ struct NodeInner {
     subnet_pool: SubnetPool,
     /// The system subnets in which this node starts without its address.
     disabled_addresses: Vec<SystemSubnet>,
-    applications: watch::Sender<Arc<Applications>>,
+    applications: watch::Sender<applications::LazyApplications>,
 }
 
 impl NodeInner {

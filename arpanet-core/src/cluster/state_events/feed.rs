@@ -150,7 +150,8 @@ fn apply<K: ToString, V>(
 async fn follow_applications(cluster: &WeakCluster, log: &SharedLog) -> Option<()> {
     let mut applications = cluster.upgrade()?.node.applications.subscribe();
     loop {
-        let current = Arc::clone(&applications.borrow_and_update());
+        let current = applications.borrow_and_update().clone();
+        let current = current.into_value();
         let items = current.services.iter().map(|service| {
             let (key, service, removed) = (service.name.clone(), service.clone(), false);
             (key, StateChange::Application { service, removed })

@@ -1,7 +1,9 @@
 //! The events of the whole cluster.
 
+use std::sync::mpsc;
 use std::time::Duration;
 
+use arpanet_core::application::{ApplicationService, Applications};
 use arpanet_core::cluster::{StateEvent, StateEvents};
 use arpanet_core::runtime::EngineHealth;
 use arpanet_testkit::simulation::World;
@@ -102,4 +104,33 @@ async fn a_reader_resumes_for_five_minutes_and_only_at_the_same_node() {
         let mut events = nodes[node].state_events_after(first[0].id).await;
         assert_eq!(read_kinds(&mut events).await, expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn computes_applications_once_and_only_for_a_reader() {
+    let (_world, nodes) = World::with_clusters(1).await;
+    let (computed, names) = mpsc::channel();
+    let set = |name: &'static str| {
+        let computed = computed.clone();
+        nodes[0].set_applications_with(move || {
+            computed.send(name).unwrap();
+            let mut applications = Applications::default();
+            let service = ApplicationService::new(name.to_owned(), None, Vec::new());
+            applications.services.push(service);
+            applications
+        });
+    };
+    set("unread");
+    sleep(Duration::from_secs(5)).await;
+    set("web");
+    assert_eq!(nodes[0].applications().services[0].name, "web");
+    let events = &mut nodes[0].state_events();
+    assert!(read_kinds(events).await.contains("application"));
+
+    // Another computation with the same result is no change.
+    set("web");
+    assert_eq!(read_kinds(events).await, "");
+    set("shop");
+    assert_eq!(read_kinds(events).await, "-application application");
+    assert_eq!(Vec::from_iter(names.try_iter()), ["web", "web", "shop"]);
 }

@@ -13,15 +13,15 @@ use arpanet_core::{Cluster, NodeAddr};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::duplicates::{self, Contender, UNRANKED};
 use super::outlook::Outlook;
+use super::snapshot::{ContainerSet, Presence, Snapshot, Source};
 use super::tracker::Discovered;
 use super::{Inventories, records, vanished};
 use crate::docker::{Labels, labels};
 use crate::error::{Error, Result};
 use crate::model::{
-    AnyContainer, Condition, ContainerSummary, EngineInfo, Generation, Inventory, Order, Place,
-    Protection, Removals, Transfer, Transfers, VolumeSummary,
+    AnyContainer, Condition, ContainerSummary, EngineInfo, Generation, Order, Place, Protection,
+    Removals, Transfer, Transfers, VolumeSummary,
 };
 use crate::transport::peer_requests;
 
@@ -38,40 +38,15 @@ peer_requests! {
     GET "data" since MOVES: KnownData(node: NodeAddr) -> Vec<String>;
 }
 
-/// Containers by their node and name.
-pub(crate) type ContainerSet = BTreeSet<(NodeAddr, String)>;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Presence {
-    Up,
-    Down,
-    /// The node was removed. If it joins again, its containers must not serve before its new inventory has arrived.
-    Former,
-}
-
-#[derive(Debug, Clone, Copy, derive_more::Constructor)]
-struct Source<'a> {
-    node: NodeAddr,
-    presence: Presence,
-    inventory: &'a Inventory,
-}
-
-impl<'a> Source<'a> {
-    fn member(node: NodeAddr, is_up: bool, inventory: &'a Inventory) -> Self {
-        let presence = if is_up { Presence::Up } else { Presence::Down };
-        Self::new(node, presence, inventory)
-    }
-
-    fn condition_of(self, container: &ContainerSummary, outlook: &Outlook<'_>) -> Condition {
-        let own = container.condition();
-        match own.state {
-            ServingState::Stopped => own,
-            _ if self.presence == Presence::Down => outlook.with_lost_node(container),
-            _ if self.inventory.info.iter().any(|info| info.is_stopped) => {
-                outlook.with_stopped_engine(container)
-            }
-            _ => own,
+fn condition_of(source: &Source, container: &ContainerSummary, outlook: &Outlook<'_>) -> Condition {
+    let own = container.condition();
+    match own.state {
+        ServingState::Stopped => own,
+        _ if source.presence == Presence::Down => outlook.with_lost_node(container),
+        _ if source.inventory.info.iter().any(|info| info.is_stopped) => {
+            outlook.with_stopped_engine(container)
         }
+        _ => own,
     }
 }
 
@@ -89,10 +64,10 @@ pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<
     let mut changes = site.nodes.subscribe();
     let circumstances = || (site.cluster.has_quorum(), site.cluster.failover_settings());
     loop {
-        let (removals, earlier) = (inventories.removals(), circumstances());
-        let current = inventories.with_sources(|sources| apply(&site.cluster, sources, &removals));
+        let earlier = circumstances();
+        let current = apply(&site.cluster, inventories.snapshot());
         hidden.send_if_modified(|earlier| std::mem::replace(earlier, current) != *earlier);
-        // Each summary reads all containers, so the changes of a large cluster are handled together.
+        // Each snapshot reads all containers, so the changes of a large cluster are handled together.
         let count = site
             .nodes()
             .containers()
@@ -118,75 +93,43 @@ pub async fn observe_applications(cluster: Cluster) -> arpanet_core::Result<()> 
     while discovered.update().is_some() {
         let publishers = BTreeSet::from_iter(discovered.records.keys().map(|(node, _)| *node));
         let published = |node| (node, records::published_by(node, &discovered.records));
-        let inventories = BTreeMap::from_iter(publishers.into_iter().map(published));
+        let inventories = publishers.into_iter().map(published);
         let (mut members, mut removals) = (Vec::new(), Removals::default());
-        for (node, inventory) in &inventories {
-            members.push(Source::member(*node, discovered.is_up(*node), inventory));
+        for (node, inventory) in inventories {
             removals.pending.extend(inventory.removals.clone());
             removals.stops.extend(inventory.stops.clone());
+            members.push(Source::member(
+                node,
+                discovered.is_up(node),
+                inventory.into(),
+            ));
         }
         removals.stops.retain(|stop| {
-            !inventories
-                .values()
-                .any(|own| own.settled.contains(&stop.id))
+            !(members.iter()).any(|member| member.inventory.settled.contains(&stop.id))
         });
-        apply(&cluster, &members, &removals);
+        apply(&cluster, Snapshot::new(&cluster, members, removals));
         sleep(OBSERVER_INTERVAL).await;
         discovered.changed().await;
     }
     Ok(())
 }
 
-fn members_of<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = Source<'a>> {
-    (sources.iter().copied()).filter(|source| source.presence != Presence::Former)
-}
-
-fn apply(cluster: &Cluster, sources: &[Source<'_>], removals: &Removals) -> ContainerSet {
-    let (applications, hidden) = summarize(cluster, sources, removals);
+/// The hidden containers apply at once. The summary costs far more, and on most nodes it is replaced before anyone reads it.
+fn apply(cluster: &Cluster, snapshot: Snapshot) -> ContainerSet {
+    let hidden = snapshot.without_traffic();
     let names = (hidden.iter()).filter_map(|(node, name)| Some((*node, name.parse().ok()?)));
     cluster.set_hidden_containers(names.collect());
-    cluster.set_applications(applications);
-    let networks = members_of(sources).flat_map(|member| member.inventory.kept_networks.clone());
+    let networks = (snapshot.members()).flat_map(|member| member.inventory.kept_networks.clone());
     cluster.set_kept_networks(networks.collect());
+    cluster.set_applications_with(move || summarize(&snapshot));
     hidden
 }
 
-fn summarize(
-    cluster: &Cluster,
-    sources: &[Source<'_>],
-    removals: &Removals,
-) -> (Applications, ContainerSet) {
-    let members = &Vec::from_iter(members_of(sources));
-    let (mut applications, mut hidden) = (Applications::default(), ContainerSet::new());
-    let (mut remaining, mut contenders) = (Vec::new(), Vec::new());
-    let published = (members.iter()).map(|member| (member.node, &member.inventory.transfers));
-    let transfers = Transfers::new(published);
-    for &source in sources {
-        let (node, inventory) = (source.node, source.inventory);
-        let is_former = source.presence == Presence::Former;
-        let applies_removals = inventory.info.as_ref().is_none_or(|info| !info.is_hidden);
-        for container in inventory.containers.values() {
-            let is_arriving = |transfer: &Transfer| {
-                transfer.to == node && transfer.has_container(container.key())
-            };
-            if transfers.open.iter().any(is_arriving) {
-                continue;
-            } else if applies_removals && removals.covers(container) {
-                hidden.insert((node, container.name.clone()));
-                continue;
-            }
-            if container.data.is_some() {
-                let rank = match is_former {
-                    true => UNRANKED,
-                    false => container.rank(),
-                };
-                contenders.push(Contender::new(node, container, rank));
-            }
-            remaining.extend((!is_former).then_some((source, container)));
-        }
-    }
+fn summarize(snapshot: &Snapshot) -> Applications {
+    let (members, transfers) = (&Vec::from_iter(snapshot.members()), &snapshot.transfers);
+    let (mut applications, selection) = (Applications::default(), snapshot.select());
     for member in members {
-        let (node, inventory) = (member.node, member.inventory);
+        let (node, inventory) = (member.node, &member.inventory);
         let data = Some(inventory.local_data()).filter(|data| !data.is_empty());
         applications.data.extend(data.map(|data| (node, data)));
         let volumes = inventory
@@ -208,36 +151,27 @@ fn summarize(
             .extend(fault.map(|fault| (node, fault)));
     }
     let found = &mut applications.duplicates;
-    for mut group in duplicates::find(contenders) {
-        let describe = |copy: &Contender<'_>| (copy.node, copy.container.name.clone());
-        hidden.extend(group[1..].iter().map(describe));
-        group.retain(|copy| copy.rank != UNRANKED);
-        let copies = Vec::from_iter(group.iter().map(describe));
-        found.extend((copies.len() > 1).then(|| Duplicate::new(DuplicateKind::Data, copies)));
-    }
-    found.extend(duplicate_volumes(members, &transfers));
+    found.extend(selection.duplicates);
+    found.extend(duplicate_volumes(members, transfers));
     found.extend(duplicate_paths(members));
 
-    let (mut entries, outlook) = (Vec::new(), outlook(cluster, members));
-    for (source, container) in remaining {
+    let (mut entries, outlook) = (Vec::new(), outlook(snapshot));
+    for (source, container) in selection.remaining {
         let (node, name) = (source.node, &container.name);
-        let is_stopped = removals.stops(container);
+        let is_stopped = snapshot.removals.stops(container);
         if !is_stopped {
             describe_provisions(&mut applications, node, container);
         }
-        let condition = match hidden.contains(&(node, name.clone())) {
+        let condition = match selection.hidden.contains(&(node, name.clone())) {
             true => Condition::new(ServingState::Hidden),
-            false if is_stopped => {
-                hidden.insert((node, name.clone()));
-                Condition::new(ServingState::Stopped)
-            }
-            false => source.condition_of(container, &outlook),
+            false if is_stopped => Condition::new(ServingState::Stopped),
+            false => condition_of(source, container, &outlook),
         };
         entries.push(Entry::new(node, container, condition));
     }
     applications.duplicates.extend(duplicate_names(&entries));
     applications.crowded_groups = crowded_groups(&entries);
-    let inventories = Vec::from_iter(members.iter().map(|member| member.inventory));
+    let inventories = Vec::from_iter(members.iter().map(|member| &*member.inventory));
     for vanished in vanished::unsettled_in(&inventories) {
         let cause = match vanished.is_given_up {
             true => Cause::GivenUp,
@@ -258,7 +192,7 @@ fn summarize(
         add_gaps(&mut containers, &entries);
         let mut service = ApplicationService::new(name, project, containers);
         service.deploy =
-            describe_transfer(&entries, &transfers, members).or_else(|| describe_deploy(&entries));
+            describe_transfer(&entries, transfers, members).or_else(|| describe_deploy(&entries));
         let all_labels = entries.iter().map(|entry| entry.container.labels());
         let mut originals = all_labels
             .filter(|labels| !labels.is_global_copy())
@@ -266,17 +200,17 @@ fn summarize(
         service.is_applied = originals.peek().is_some() && originals.all(Labels::is_applied);
         applications.services.push(service);
     }
-    (applications, hidden)
+    applications
 }
 
-fn outlook<'a>(cluster: &Cluster, members: &[Source<'a>]) -> Outlook<'a> {
-    let up = (members.iter()).filter(|member| member.presence == Presence::Up);
+fn outlook(snapshot: &Snapshot) -> Outlook<'_> {
+    let up = (snapshot.members()).filter(|member| member.presence == Presence::Up);
     let working = up
         .clone()
         .filter(|member| member.inventory.info.iter().any(EngineInfo::responds));
     Outlook {
-        settings: cluster.failover_settings(),
-        has_quorum: cluster.has_quorum(),
+        settings: snapshot.failover_settings,
+        has_quorum: snapshot.has_quorum,
         working: working.map(|member| member.node).collect(),
         failures: up
             .flat_map(|member| &member.inventory.failed_takeovers)
@@ -356,7 +290,7 @@ fn add_gaps(containers: &mut Vec<ServiceContainer>, entries: &[Entry<'_>]) {
 fn describe_transfer(
     entries: &[Entry<'_>],
     transfers: &Transfers,
-    members: &[Source<'_>],
+    members: &[&Source],
 ) -> Option<Deploy> {
     let keys = entries.iter().map(|entry| entry.container.key());
     let concerns = |transfer: &&Transfer| keys.clone().any(|key| transfer.has_container(key));
@@ -448,7 +382,7 @@ fn crowded_groups(entries: &[Entry<'_>]) -> Vec<CrowdedGroup> {
     }))
 }
 
-fn duplicate_volumes(members: &[Source<'_>], transfers: &Transfers) -> Vec<Duplicate> {
+fn duplicate_volumes(members: &[&Source], transfers: &Transfers) -> Vec<Duplicate> {
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
     for member in members {
         for (name, volume) in &member.inventory.volumes {
@@ -469,7 +403,7 @@ fn duplicate_volumes(members: &[Source<'_>], transfers: &Transfers) -> Vec<Dupli
     conflicts.collect()
 }
 
-fn duplicate_paths(members: &[Source<'_>]) -> impl Iterator<Item = Duplicate> {
+fn duplicate_paths(members: &[&Source]) -> impl Iterator<Item = Duplicate> {
     let mut by_use = BTreeMap::<_, Vec<_>>::new();
     for member in members {
         for (path, used) in &member.inventory.paths {
@@ -484,21 +418,20 @@ fn duplicate_paths(members: &[Source<'_>]) -> impl Iterator<Item = Duplicate> {
 }
 
 impl Inventories {
-    fn with_sources<T>(&self, read: impl FnOnce(&[Source<'_>]) -> T) -> T {
-        let nodes = self.site.nodes();
+    fn snapshot(&self) -> Snapshot {
+        let (removals, nodes) = (self.removals(), self.site.nodes());
         let mut sources = Vec::from_iter(nodes.iter().filter_map(|node| {
-            let (is_up, inventory) = (node.engine.is_some(), node.inventory.as_ref()?);
+            let (is_up, inventory) = (node.engine.is_some(), node.inventory.clone()?);
             Some(Source::member(node.address, is_up, inventory))
         }));
-        let absent = self.absent(&nodes);
-        let former = (absent.iter()).map(|(node, last)| Source::new(*node, Presence::Former, last));
-        sources.extend(former);
-        read(&sources)
+        let absent = self.absent(&nodes).into_iter();
+        sources.extend(absent.map(|(node, last)| Source::new(node, Presence::Former, last)));
+        Snapshot::new(&self.site.cluster, sources, removals)
     }
 
     /// Same as [`Cluster::applications`], without the moment that [`report`] takes after a change.
     pub(crate) fn applications(&self) -> Applications {
-        self.with_sources(|sources| summarize(&self.site.cluster, sources, &self.removals()).0)
+        summarize(&self.snapshot())
     }
 
     /// Handles [`KnownData`].

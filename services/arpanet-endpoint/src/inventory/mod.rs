@@ -19,6 +19,7 @@ mod publisher;
 mod records;
 #[cfg(test)]
 mod released_state;
+mod snapshot;
 mod tracker;
 pub(crate) mod vanished;
 

@@ -1,0 +1,128 @@
+//! The inventories of all nodes at one moment, and the containers in them that must get no traffic.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use arpanet_core::application::{Duplicate, DuplicateKind};
+use arpanet_core::relocation::FailoverSettings;
+use arpanet_core::{Cluster, NodeAddr};
+
+use super::duplicates::{self, Contender, UNRANKED};
+use crate::model::{AnyContainer, ContainerSummary, Inventory, Removals, Transfer, Transfers};
+
+/// Containers by their node and name.
+pub(crate) type ContainerSet = BTreeSet<(NodeAddr, String)>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Presence {
+    Up,
+    Down,
+    /// The node was removed. If it joins again, its containers must not serve before its new inventory has arrived.
+    Former,
+}
+
+#[derive(Debug, derive_more::Constructor)]
+pub(super) struct Source {
+    pub(super) node: NodeAddr,
+    pub(super) presence: Presence,
+    pub(super) inventory: Arc<Inventory>,
+}
+
+impl Source {
+    pub(super) fn member(node: NodeAddr, is_up: bool, inventory: Arc<Inventory>) -> Self {
+        let presence = if is_up { Presence::Up } else { Presence::Down };
+        Self::new(node, presence, inventory)
+    }
+
+    fn is_member(&self) -> bool {
+        self.presence != Presence::Former
+    }
+}
+
+/// All that the applications depend on.
+#[derive(Debug)]
+pub(super) struct Snapshot {
+    sources: Vec<Source>,
+    pub(super) removals: Removals,
+    pub(super) transfers: Transfers,
+    pub(super) failover_settings: FailoverSettings,
+    pub(super) has_quorum: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Selection<'a> {
+    /// The containers of members, except for those that count as removed or are still arriving.
+    pub(super) remaining: Vec<(&'a Source, &'a ContainerSummary)>,
+    /// The containers that count as removed, and the duplicates that are not established.
+    pub(super) hidden: ContainerSet,
+    /// The containers with the same data.
+    pub(super) duplicates: Vec<Duplicate>,
+}
+
+impl Snapshot {
+    pub(super) fn new(cluster: &Cluster, sources: Vec<Source>, removals: Removals) -> Self {
+        let members = sources.iter().filter(|source| source.is_member());
+        let published = members.map(|member| (member.node, &member.inventory.transfers));
+        Self {
+            transfers: Transfers::new(published),
+            sources,
+            removals,
+            failover_settings: cluster.failover_settings(),
+            has_quorum: cluster.has_quorum(),
+        }
+    }
+
+    pub(super) fn members(&self) -> impl Iterator<Item = &Source> + Clone {
+        self.sources.iter().filter(|source| source.is_member())
+    }
+
+    /// Returns the hidden containers, and those that a client has stopped while they were lost.
+    pub(super) fn without_traffic(&self) -> ContainerSet {
+        let mut selection = self.select();
+        for (source, container) in selection.remaining {
+            if self.removals.stops(container) {
+                selection
+                    .hidden
+                    .insert((source.node, container.name.clone()));
+            }
+        }
+        selection.hidden
+    }
+
+    pub(super) fn select(&self) -> Selection<'_> {
+        let (mut selection, mut contenders) = (Selection::default(), Vec::new());
+        for source in &self.sources {
+            let (node, inventory) = (source.node, &source.inventory);
+            let applies_removals = inventory.info.as_ref().is_none_or(|info| !info.is_hidden);
+            for container in inventory.containers.values() {
+                let is_arriving = |transfer: &Transfer| {
+                    transfer.to == node && transfer.has_container(container.key())
+                };
+                if self.transfers.open.iter().any(is_arriving) {
+                    continue;
+                } else if applies_removals && self.removals.covers(container) {
+                    selection.hidden.insert((node, container.name.clone()));
+                    continue;
+                }
+                if container.data.is_some() {
+                    let rank = match source.is_member() {
+                        true => container.rank(),
+                        false => UNRANKED,
+                    };
+                    contenders.push(Contender::new(node, container, rank));
+                }
+                (selection.remaining).extend(source.is_member().then_some((source, container)));
+            }
+        }
+        for mut group in duplicates::find(contenders) {
+            let describe = |copy: &Contender<'_>| (copy.node, copy.container.name.clone());
+            selection.hidden.extend(group[1..].iter().map(describe));
+            group.retain(|copy| copy.rank != UNRANKED);
+            if group.len() > 1 {
+                let copies = group.iter().map(describe).collect();
+                (selection.duplicates).push(Duplicate::new(DuplicateKind::Data, copies));
+            }
+        }
+        selection
+    }
+}

@@ -51,7 +51,8 @@ impl Cluster {
 
     /// Like [`set_applications`](Self::set_applications), but the first reader computes them. The cluster endpoint calls this after each change.
     ///
-    /// `describe` never runs if a later call replaces it first. It must not own this cluster, which would then never be dropped, nor read its applications.
+    /// `describe` runs at most once, and never if a later call replaces it first. It must not call [`applications`](Self::applications).
+    /// The cluster stores it, so a clone of the cluster inside of it would keep both alive.
     pub fn set_applications_with(&self, describe: impl FnOnce() -> Applications + Send + 'static) {
         let applications = LazyApplications::new(describe);
         self.node.applications.send_replace(applications);

@@ -114,9 +114,11 @@ fn no_request_fails(shop: &Shop) {
             );
         });
         super::wait_for_all_engines(&shop.lab);
-        // The entry node has forgotten what it has set aside, which therefore stays for an hour.
-        for host in HOSTS.into_iter().filter(|_| restarted == "node1") {
-            shop.lab.try_docker(host, "rm -f shop-plain-1.set-aside");
+        // After its restart, the entry node no longer knows the container that it has set aside. That would stay for an hour.
+        if restarted == "node1" {
+            for host in HOSTS {
+                shop.lab.try_docker(host, "rm -f shop-plain-1.set-aside");
+            }
         }
         up(shop, "node2", &variables);
         expect_version(&format!("restart of {restarted}"), version);

@@ -1,6 +1,9 @@
-//! Counts the router's tracked connections of ingress, and deletes those whose instance has left. All functions block.
+//! Counts the router's tracked connections of ingress, and deletes those whose instance has left.
+
+use std::sync::Arc;
 
 use arpanet_core::Result;
+use arpanet_core::blocking::run_blocking;
 use arpanet_core::ingress::{IngressPlan, PortTargets, PublicPort};
 use arpanet_netlink::nftables::Table;
 use arpanet_netlink::{Namespace, TrackedConnection, TransportProtocol};
@@ -10,47 +13,46 @@ use super::keys::{self, TABLE_NAME, port_key};
 use super::router_policy::CONNECTIONS;
 
 /// Reads how many connections each port has accepted since the router's table was created.
-pub(super) fn counts(router: &Namespace) -> Result<impl Fn(PublicPort) -> u64 + use<>> {
-    let counters = Table::new(TABLE_NAME).counters(router, CONNECTIONS)?;
+pub(super) async fn counts(router: &Namespace) -> Result<impl Fn(PublicPort) -> u64 + use<>> {
+    let router = router.clone();
+    let counters = run_blocking(move || Table::new(TABLE_NAME).counters(&router, CONNECTIONS));
+    let counters = counters.await?;
     Ok(move |port| counters.get(&port_key(port)).copied().unwrap_or(0))
 }
 
 /// Deletes the connections that must choose another instance. `earlier` is the plan of the last successful call.
-pub(super) fn delete_stale(
+pub(super) async fn delete_stale(
     router: &Namespace,
     earlier: Option<&IngressPlan>,
-    plan: &IngressPlan,
+    plan: &Arc<IngressPlan>,
 ) -> Result<()> {
-    if let Some(earlier) = earlier
-        && !can_have_stale(earlier, plan, || counts(router))?
-    {
-        return Ok(());
+    if let Some(earlier) = earlier {
+        let ports = ports_that_lose_instances(earlier, plan);
+        if ports.is_empty() || !needs_search(&ports, counts(router).await?) {
+            return Ok(());
+        }
     }
-    router.delete_connections(|connection| must_move(plan, connection))
+    let (router, plan) = (router.clone(), Arc::clone(plan));
+    run_blocking(move || router.delete_connections(|connection| must_move(&plan, connection))).await
 }
 
-/// A search reads the connections of the whole host, which takes milliseconds even if there are few.
-///
-/// It is therefore skipped for a TCP port that no client has used on this node. A UDP flow has no end, and can be older than the counts.
-fn can_have_stale<C: Fn(PublicPort) -> u64>(
-    earlier: &IngressPlan,
-    plan: &IngressPlan,
-    read_counts: impl FnOnce() -> Result<C>,
-) -> Result<bool> {
-    let none = PortTargets::default();
-    let loses_instance = |(port, old): &(&PublicPort, &PortTargets)| {
-        let new = plan.ports.get(port).unwrap_or(&none);
+fn ports_that_lose_instances(earlier: &IngressPlan, plan: &IngressPlan) -> Vec<PublicPort> {
+    let no_targets = PortTargets::default();
+    let ports = earlier.ports.iter().filter(|(port, old)| {
+        let new = plan.ports.get(port).unwrap_or(&no_targets);
         match port.is_udp() {
             true => !old.live.is_subset(&new.live),
             false => old.targets.keys().any(|it| !new.targets.contains_key(it)),
         }
-    };
-    let ports = Vec::from_iter(earlier.ports.iter().filter(loses_instance));
-    if ports.is_empty() {
-        return Ok(false);
-    }
-    let count = read_counts()?;
-    Ok((ports.iter()).any(|(port, _)| port.is_udp() || count(**port) > 0))
+    });
+    ports.map(|(port, _)| *port).collect()
+}
+
+/// A search reads all connections of the host, which takes milliseconds. It is skipped for TCP ports that no client has used on this node.
+///
+/// UDP ports are always searched: the counts restart with a new table, and a flow can be older than that.
+fn needs_search(ports: &[PublicPort], count: impl Fn(PublicPort) -> u64) -> bool {
+    ports.iter().any(|port| port.is_udp() || count(*port) > 0)
 }
 
 /// Whether the next packet of a connection must choose another instance: that of a UDP flow, or a repeated SYN.
@@ -85,7 +87,7 @@ mod tests {
     }
 
     fn searches(earlier: &IngressPlan, plan: &IngressPlan, count: u64) -> bool {
-        can_have_stale(earlier, plan, || Ok(move |_| count)).unwrap()
+        needs_search(&ports_that_lose_instances(earlier, plan), |_| count)
     }
 
     #[test]

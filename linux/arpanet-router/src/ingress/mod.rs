@@ -24,7 +24,6 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::blocking::run_blocking;
 use arpanet_core::ingress::{IngressPlan, IngressPort, PublicPort};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::nftables::Table;
@@ -107,8 +106,7 @@ impl Router {
         if plan.ports.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let router = self.namespace().clone();
-        let count = run_blocking(move || connections::counts(&router)).await?;
+        let count = connections::counts(self.namespace()).await?;
         Ok(plan.ports.keys().map(|it| (*it, count(*it))).collect())
     }
 
@@ -176,13 +174,7 @@ impl Router {
             }
             ingress.instances.insert(*ip, ports.clone());
         }
-        let (router, earlier, current) = (
-            self.namespace().clone(),
-            ingress.tracked.clone(),
-            Arc::clone(plan),
-        );
-        run_blocking(move || connections::delete_stale(&router, earlier.as_deref(), &current))
-            .await?;
+        connections::delete_stale(self.namespace(), ingress.tracked.as_deref(), plan).await?;
         ingress.tracked = Some(Arc::clone(plan));
         Ok(())
     }

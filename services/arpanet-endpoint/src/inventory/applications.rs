@@ -1,4 +1,4 @@
-//! Derives the applications of the cluster from the inventories, and the containers that must get no traffic.
+//! Derives the applications of the cluster from the inventories, and reports them to the cluster logic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -114,7 +114,9 @@ pub async fn observe_applications(cluster: Cluster) -> arpanet_core::Result<()> 
     Ok(())
 }
 
-/// The hidden containers apply at once. The summary costs far more, and on most nodes it is replaced before anyone reads it.
+/// Reports a snapshot to the cluster logic, and returns the containers that must get no traffic.
+///
+/// The applications are costly, and most nodes never read them, so their first reader computes them.
 fn apply(cluster: &Cluster, snapshot: Snapshot) -> ContainerSet {
     let hidden = snapshot.without_traffic();
     let names = (hidden.iter()).filter_map(|(node, name)| Some((*node, name.parse().ok()?)));

@@ -39,7 +39,7 @@ impl Source {
     }
 }
 
-/// All that the applications depend on.
+/// The state from which the applications and the hidden containers are derived.
 #[derive(Debug)]
 pub(super) struct Snapshot {
     sources: Vec<Source>,
@@ -55,7 +55,7 @@ pub(super) struct Selection<'a> {
     pub(super) remaining: Vec<(&'a Source, &'a ContainerSummary)>,
     /// The containers that count as removed, and the duplicates that are not established.
     pub(super) hidden: ContainerSet,
-    /// The containers with the same data.
+    /// The sets of containers that have the same data.
     pub(super) duplicates: Vec<Duplicate>,
 }
 

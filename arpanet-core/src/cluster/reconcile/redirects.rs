@@ -37,6 +37,17 @@ impl NodeView {
         })
     }
 
+    /// Returns the claim that now holds the address of a target. The reservation from which the target got it does not count, although
+    /// it has the same logical time, and can win by its name.
+    fn container_at_address_of(&self, target: &Claim) -> Option<&Claim> {
+        let is_own_reservation = |claim: &Claim| {
+            is_reservation(target.node, claim) && claim.logical_time == target.logical_time
+        };
+        (self.records.current_claims(target.addr.ip()))
+            .filter(|claim| !is_own_reservation(claim))
+            .min_by(|a, b| a.cmp_precedence(b))
+    }
+
     fn lacks_records(&self) -> bool {
         self.started_at.is_none_or(|at| at.elapsed() < START_TIME)
             && (self.roster.holders()).any(|it| self.records.node_record(it.node).is_none())
@@ -79,7 +90,7 @@ impl NodeInner {
                 (applied.entries).extend(former.map(|ip| (ip, (claim.clone(), None))));
             }
             applied.entries.retain(|ip, (target, missing_since)| {
-                let stays = |since: Instant| match view.records.holder(target.addr.ip()) {
+                let stays = |since: Instant| match view.container_at_address_of(target) {
                     None => since.elapsed() < LINGER_TIME,
                     // Until a restarted agent has listed its containers, their claims lack the former addresses.
                     Some(holder) => holder.cmp_precedence(target).is_eq(),

@@ -28,7 +28,8 @@ use crate::peers;
 use crate::services::Services;
 use crate::services::relocation::moves;
 use crate::transport::{
-    EndpointConfig, Engine, EngineHost, LocalHost, Parameters, Request, Route, Site, response,
+    ClientConnection, EndpointConfig, Engine, EngineHost, LocalHost, Parameters, Request, Route,
+    Site, response,
 };
 use crate::volumes::backup::{self, VolumeExport};
 
@@ -225,9 +226,10 @@ impl Endpoint {
 }
 
 fn serve(api: &Arc<DockerApi>, stream: impl CallStream, access: Access) {
-    let shared = Arc::clone(api);
+    let (shared, connection_guard) = (Arc::clone(api), Arc::new(()));
     let service = service_fn(move |request| {
-        let (api, request) = (Arc::clone(&shared), Request::from_client(request));
+        let request = Request::from_client(request, ClientConnection::new(&connection_guard));
+        let api = Arc::clone(&shared);
         async move {
             let grant = decide(access, &request);
             let is_for_peer = grant == Ok(Grant::Peer);

@@ -34,7 +34,7 @@ pub(crate) use self::peer::{Call, Change, Reply, Streamed, peer_requests};
 pub(crate) use self::pool::{Route, TUNNEL_PATH};
 pub(crate) use self::query::{Filters, Query};
 pub(crate) use self::reports::Reporter;
-pub(crate) use self::request::Request;
+pub(crate) use self::request::{ClientConnection, Request};
 pub(crate) use self::response::{Body, BodySender, JsonLines, PartWriter, Response};
 pub(crate) use self::retry::{RETRY_INTERVAL, can_be_race, outlast_prunes, retry_if_missing};
 pub(crate) use self::shared::SharedByName;

@@ -1,5 +1,7 @@
 //! A request of Docker's API, from a client or to an engine.
 
+use std::sync::{Arc, Weak};
+
 use arpanet_util::go_json;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -27,6 +29,27 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b':')
     .remove(b'@');
 
+/// Shows whether a client's connection is still open. The default one is closed.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ClientConnection(Weak<()>);
+
+impl ClientConnection {
+    /// Returns a connection that is open as long as `guard` exists.
+    pub(crate) fn new(guard: &Arc<()>) -> Self {
+        Self(Arc::downgrade(guard))
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.0.strong_count() > 0
+    }
+}
+
+impl PartialEq for ClientConnection {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.ptr_eq(&other.0)
+    }
+}
+
 /// A request whose parts can be changed before it is sent on.
 #[derive(Debug)]
 pub(crate) struct Request {
@@ -40,6 +63,7 @@ pub(crate) struct Request {
     pub(crate) body: Body,
     /// The client's connection, after a response that switches the protocol.
     pub(crate) upgrade: Option<OnUpgrade>,
+    pub(crate) connection: ClientConnection,
 }
 
 impl Request {
@@ -52,6 +76,7 @@ impl Request {
             headers: HeaderMap::new(),
             body: full_body(""),
             upgrade: None,
+            connection: ClientConnection::default(),
         }
     }
 
@@ -67,7 +92,10 @@ impl Request {
         Self::new(Method::DELETE, path)
     }
 
-    pub(crate) fn from_client(request: hyper::Request<Incoming>) -> Self {
+    pub(crate) fn from_client(
+        request: hyper::Request<Incoming>,
+        connection: ClientConnection,
+    ) -> Self {
         let (mut head, body) = request.into_parts();
         let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
         let versioned = path.strip_prefix("/v").and_then(|rest| {
@@ -85,6 +113,7 @@ impl Request {
             method: head.method,
             headers: head.headers,
             body: incoming_body(body),
+            connection,
         }
     }
 
@@ -133,6 +162,7 @@ impl Request {
         Self {
             version: self.version,
             query: self.query.clone(),
+            connection: self.connection.clone(),
             headers,
             ..Self::new(self.method.clone(), self.path.clone())
         }

@@ -4,7 +4,7 @@ use arpanet_testkit::engine::{IMAGE, IMAGE_WITH_VOLUME, call, call_as, call_with
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt;
-use tokio::io::DuplexStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 use crate::cluster::NETWORK;
 
@@ -206,6 +206,15 @@ impl Docker {
                 body["message"].as_str().unwrap_or_default()
             )),
         }
+    }
+
+    /// Sends a request without a body, and returns its connection, which stays open as in a client's pool.
+    pub(crate) async fn send_and_keep_open(&self, line: &str) -> DuplexStream {
+        let (mut stream, agent) = ((self.connect)(), self.agent);
+        let request = format!("{line} HTTP/1.1\r\nHost: docker\r\nUser-Agent: {agent}\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        stream.read_u8().await.unwrap();
+        stream
     }
 
     pub(crate) async fn send(&self, line: &str) -> Outcome<Value> {

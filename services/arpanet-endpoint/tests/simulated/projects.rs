@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use crate::client::assert_refused;
+use crate::client::{assert_refused, id, label};
 use crate::cluster::{SimulatedCluster, simulate_each_seed, wait};
 use crate::compose::Condition::{Completed, Healthy, Started};
 use crate::compose::{Compose, Flaw, Spec, service_of, text, with_programs};
@@ -305,4 +305,38 @@ async fn the_log_of_a_successor_that_has_failed_a_wait_stays_available() {
         assert_eq!(containers(cluster), ["shop-worker-1 1 running"]);
     };
     with_programs(cluster, test).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_stalls_while_it_waits_for_a_dependency_has_not_given_up() {
+    for (stall, is_connected, version) in [(10, true, 2), (10, false, 1), (60, true, 1)] {
+        let cluster = &SimulatedCluster::with_images().await;
+        let project = [
+            Spec::server("db"),
+            Spec::server("worker").after("db", Healthy),
+        ];
+        let compose = Compose::new(cluster, 0, false);
+        let test = async {
+            assert_comes_up(cluster, &compose, &project, 1).await;
+            compose.create(&project, 2).await.unwrap();
+            let (docker, listed) = (&compose.docker, compose.docker.project().await);
+            let find = |name| {
+                id(listed
+                    .iter()
+                    .find(|it| label(it, "service") == name)
+                    .unwrap())
+            };
+            docker.act("start", find("db")).await.unwrap();
+            let inspection = format!("GET /containers/{}/json", find("db"));
+            let connection = docker.send_and_keep_open(&inspection).await;
+            let _pool = is_connected.then_some(connection);
+            wait(stall).await;
+            // Another user looks at the project meanwhile.
+            cluster.docker(0).project().await;
+            let started = docker.act("start", find("worker")).await;
+            assert_eq!(started.is_ok(), version == 2, "{stall}: {started:?}");
+            assert_runs(cluster, &project[1], Some(version), &stall.to_string());
+        };
+        with_programs(cluster, test).await;
+    }
 }

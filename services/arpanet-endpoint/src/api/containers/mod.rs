@@ -76,6 +76,7 @@ async fn call_in_command(
     let is_step = ["", "stop", "rename", "start"].contains(&action)
         || (is_compose && ["json", "archive", "exec"].contains(&action));
     if is_compose && is_step {
+        api.commands.note_connection(reference, &request.connection);
         api.commands.check(reference).await?;
     }
     let nodes = || api.services.site.nodes();
@@ -227,7 +228,7 @@ async fn call_live(
         "json" => {
             let shown = Container::new(present(site, engine, container, &request).await);
             if is_compose {
-                api.commands.note_inspection(&shown);
+                api.commands.note_inspection(&shown, &request.connection);
                 if shown.status() == Status::Ended || shown.has_health("unhealthy") {
                     api.commands.check_after_deploy(shown.id()).await?;
                 }

@@ -10,12 +10,14 @@ use crate::docker::labels::Dependency;
 use crate::docker::{Container, Labels, Settings, Status, labels};
 use crate::error::Error;
 use crate::model::{AnyContainer, Defect, Generation, means, split_temporary};
-use crate::transport::Nodes;
+use crate::transport::{ClientConnection, Nodes};
 
 /// Compose polls a container twice a second. After this time without a request, it no longer waits for one.
 pub(super) const QUIET_TIME: Duration = Duration::from_millis(1_500);
 /// After this time without a request, a client has ended, or is busy with a hook.
 const ABSENCE_TIME: Duration = Duration::from_secs(5);
+/// The same for a client that waits for a container, and is still connected. Its machine or its link can stall.
+const STALL_TIME: Duration = Duration::from_secs(15);
 
 /// A container that the command has stopped or created.
 #[derive(Debug, Clone)]
@@ -145,6 +147,8 @@ pub(super) struct Journal {
     /// The number of the client's requests that are under way, and of its hooks that run.
     pub(super) activities: usize,
     pub(super) last_activity: Instant,
+    /// The connections that Compose has used. It keeps at least one open until it ends, unless a proxy closes them.
+    connections: Vec<ClientConnection>,
     pub(super) is_watched: bool,
     /// Whether it has failed, and a later command has begun before the end of its undo.
     pub(super) is_superseded: bool,
@@ -170,14 +174,29 @@ impl Journal {
             needs_undo: false,
             activities: 0,
             last_activity: Instant::now(),
+            connections: Vec::new(),
             is_watched: false,
             is_superseded: false,
             is_over: false,
         }
     }
 
+    pub(super) fn note_connection(&mut self, connection: &ClientConnection) {
+        self.connections
+            .retain(|other| other.is_open() && other != connection);
+        self.connections.push(connection.clone());
+    }
+
+    /// Whether the client has sent nothing for some time, and has not just stalled.
     pub(super) fn is_silent_for(&self, time: Duration) -> bool {
-        self.activities == 0 && self.last_activity.elapsed() >= time
+        self.activities == 0 && self.last_activity.elapsed() >= time && !self.is_stalled()
+    }
+
+    /// Whether the client is late with its next look at a container for which it waits, but has not ended.
+    pub(super) fn is_stalled(&self) -> bool {
+        !self.unmet.is_empty()
+            && (QUIET_TIME..STALL_TIME).contains(&self.last_activity.elapsed())
+            && self.connections.iter().any(ClientConnection::is_open)
     }
 
     pub(super) fn has_client(&self) -> bool {

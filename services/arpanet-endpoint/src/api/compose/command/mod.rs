@@ -4,7 +4,7 @@
 //! a [`journal`], only sets those containers [aside](crate::services::aside), and can [`undo`] that. [`starts`] keeps a deploy from
 //! delaying the other services.
 //!
-//! Compose reports no result. A command has failed if a request has, or if its client goes silent while a container that it waits for is
+//! Compose reports no result. A command has failed if a request has, or if its client leaves while a container that it waits for is
 //! not ready. The journal is only in memory; without it, an interrupted command ends as on one engine.
 
 mod journal;
@@ -28,7 +28,7 @@ use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Capability, Generation, Order, Place};
 use crate::services::aside::{self, SetAside};
 use crate::services::creation;
-use crate::transport::{Engine, Filters, Request};
+use crate::transport::{ClientConnection, Engine, Filters, Request};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the response with an error waits for the undo.
@@ -164,6 +164,7 @@ impl Command {
                 && journal.last_activity == since
                 && journal.activities == 0
                 && journal.has_client()
+                && !journal.is_stalled()
         };
         while is_undecided(&self.journal.lock()) {
             sleep(POLL_INTERVAL).await;
@@ -442,6 +443,13 @@ impl Commands {
         })
     }
 
+    /// Notes the connection on which Compose sends a request for a container.
+    pub(in crate::api) fn note_connection(&self, reference: &str, connection: &ClientConnection) {
+        if let Some(command) = self.with_container(reference) {
+            command.journal.lock().note_connection(connection);
+        }
+    }
+
     /// Fails if the command with a container has failed. Compose would otherwise only learn that the undo has removed that.
     pub(in crate::api) async fn check(&self, reference: &str) -> Result<()> {
         let command = self.with_container(reference);
@@ -501,7 +509,7 @@ impl Commands {
     }
 
     /// Notes an inspection, as Compose gets it.
-    pub(in crate::api) fn note_inspection(&self, shown: &Container) {
+    pub(in crate::api) fn note_inspection(&self, shown: &Container, connection: &ClientConnection) {
         let project = shown.labels().get(labels::PROJECT);
         let is_followed =
             (self.followers.lock().iter().filter_map(Weak::upgrade)).any(|other| *other == project);
@@ -511,6 +519,7 @@ impl Commands {
         {
             let mut journal = command.journal.lock();
             if journal.has_client() && journal.failure.is_none() {
+                journal.note_connection(connection);
                 journal.note_inspection(&self.inventories.site.nodes(), shown, !is_followed);
             }
         }

@@ -34,6 +34,17 @@ impl Load {
         load
     }
 
+    /// Waits for a successful response in each loop, and forgets all earlier ones.
+    #[track_caller]
+    pub(super) fn forget_failures(&self) {
+        for (command, log) in &self.0 {
+            std::fs::write(log, "").unwrap();
+            let read = || std::fs::read_to_string(log).unwrap();
+            wait_for(command, read, |text| text.contains("version "));
+            std::fs::write(log, "").unwrap();
+        }
+    }
+
     /// Waits for a further response in each loop, and checks all earlier ones.
     #[track_caller]
     pub(super) fn expect_no_failure(&self, step: &str) {

@@ -19,7 +19,7 @@ use crate::docker::{Settings, Volume, is_anonymous};
 use crate::error::Result;
 use crate::files::copies::CopiedFiles;
 use crate::inventory::{Found, duplicates};
-use crate::model::{DataKind, Generation, Order, Stamp, data_of};
+use crate::model::{DataKind, Generation, Order, Stamp, data_of, policy};
 use crate::volumes::VolumeLocation;
 
 /// What the client of a creation must know about the container that it replaces.
@@ -138,6 +138,7 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
     clauses.extend(global::suggest_label(survey));
     clauses.extend(warn_about_mounts(survey, node));
     clauses.extend(warn_about_memory(survey, &candidates, node));
+    clauses.extend(warn_about_missing_check(survey));
     clauses.extend(suggest_group(survey, &occupant, &occupants));
     let warning = (!clauses.is_empty())
         .then(|| format!("{} {}", request.shown_name(), clauses.join(". It ")));
@@ -248,6 +249,20 @@ fn warn_about_memory(survey: &Survey, candidates: &[Candidate], node: NodeAddr) 
     let free = chosen.free_memory >> 20;
     (free < needed && is_known)
         .then(|| format!("can use {needed} MiB of memory, and {name} has only {free} MiB left"))
+}
+
+fn warn_about_missing_check(survey: &Survey) -> Option<String> {
+    let (request, image) = (&survey.request, &survey.image);
+    policy::restart_delay(request.labels()).ok()??;
+    let has_check = image.has_engine_check_with(&request.settings)
+        || request.labels().is_set(label::CHECK)
+        || image.has_label(label::CHECK);
+    let (name, check) = (label::UNHEALTHY, label::CHECK);
+    (!has_check && !request.labels().is_command()).then(|| {
+        format!(
+            "has the label {name}, which has no effect without a healthcheck or the label {check}"
+        )
+    })
 }
 
 /// Both sides of a partition accept commands, so an unreachable node can have created the same data.

@@ -75,6 +75,15 @@ impl ClusterImage {
         !self.latest.content.is_known() || self.latest.content.settings["Labels"][name].is_string()
     }
 
+    /// Whether the engine runs a health check in a container with this image. The result is `true` if that is unknown.
+    pub(crate) fn has_engine_check_with(&self, settings: &Settings) -> bool {
+        let content = &self.latest.content;
+        let kind = [&settings.json, &content.settings]
+            .into_iter()
+            .find_map(|config| config["Healthcheck"]["Test"][0].as_str());
+        kind.map_or(!content.is_known(), |kind| kind != "NONE")
+    }
+
     /// Whether other nodes can get the image by this name. That requires a tag or a digest, because
     /// the image would have another id on the target.
     pub(crate) fn is_portable(&self) -> bool {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use arpanet_testkit::engine::IMAGE;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -102,5 +103,27 @@ async fn other_containers_are_not_restarted() {
             cluster.docker(0).run(&web(1, value)).await,
             &["400", "arpanet.unhealthy", hint],
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_label_without_a_check_gets_a_warning() {
+    let cluster = SimulatedCluster::with_images().await;
+    let own_check = web(1, "restart").label("arpanet.check", "tcp:80");
+    for (mut service, image, test, is_warned) in [
+        (web(1, "restart"), IMAGE, json!(null), true),
+        (web(1, "restart"), "healthy", json!(["NONE"]), true),
+        (web(1, "restart"), "healthy", json!([]), false),
+        (web(1, "restart"), IMAGE, json!(["CMD", "true"]), false),
+        (web(1, "ignore"), IMAGE, json!(null), false),
+        (own_check, IMAGE, json!(null), false),
+    ] {
+        service.body["Image"] = image.into();
+        service.body["Healthcheck"]["Test"] = test;
+        let docker = cluster.docker(0);
+        docker.create("", &service.body).await.unwrap();
+        let warnings = docker.created.lock()[0]["Warnings"].to_string();
+        let has_warning = warnings.contains("no effect without a healthcheck");
+        assert_eq!(has_warning, is_warned, "{}: {warnings}", service.body);
     }
 }

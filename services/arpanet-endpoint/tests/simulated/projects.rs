@@ -331,6 +331,14 @@ async fn a_client_that_stalls_while_it_waits_for_a_dependency_has_not_given_up()
             let connection = docker.send_and_keep_open(&inspection).await;
             let _pool = is_connected.then_some(connection);
             wait(stall).await;
+            // A client that returns too late learns the cause.
+            if is_connected && version == 1 {
+                let texts = [
+                    "Compose stopped sending requests",
+                    "`docker compose up` again",
+                ];
+                assert_refused(docker.send(&inspection).await, &texts);
+            }
             // Another user looks at the project meanwhile.
             cluster.docker(0).project().await;
             let started = docker.act("start", find("worker")).await;

@@ -125,8 +125,8 @@ impl Command {
         if is_quiet && !journal.unmet.is_empty() {
             journal.unmet.clear();
             journal.note_failure(&Error::conflict(
-                "the command has ended, because a container has not become ready",
-            ));
+                "the command counts as failed, because Compose stopped sending requests while it waited for a container",
+            ).with_hint("run `docker compose up` again"));
             journal.is_reported = true;
         }
         let has_ended = match journal.failure {

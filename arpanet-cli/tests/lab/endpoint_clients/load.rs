@@ -34,7 +34,7 @@ impl Load {
         load
     }
 
-    /// Waits for a successful response in each loop, and forgets all earlier ones.
+    /// Waits for a successful response in each loop, and forgets all results up to then.
     #[track_caller]
     pub(super) fn forget_failures(&self) {
         for (command, log) in &self.0 {

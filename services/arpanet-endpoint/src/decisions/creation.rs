@@ -253,12 +253,13 @@ fn warn_about_memory(survey: &Survey, candidates: &[Candidate], node: NodeAddr) 
 
 fn warn_about_missing_check(survey: &Survey) -> Option<String> {
     let (request, image) = (&survey.request, &survey.image);
-    policy::restart_delay(request.labels()).ok()??;
+    let is_restarted = matches!(policy::restart_delay(request.labels()), Ok(Some(_)))
+        && !request.labels().is_command();
     let has_check = image.has_engine_check_with(&request.settings)
         || request.labels().is_set(label::CHECK)
         || image.has_label(label::CHECK);
     let (name, check) = (label::UNHEALTHY, label::CHECK);
-    (!has_check && !request.labels().is_command()).then(|| {
+    (is_restarted && !has_check).then(|| {
         format!(
             "has the label {name}, which has no effect without a healthcheck or the label {check}"
         )

@@ -12,7 +12,7 @@ use super::local::LocalImage;
 use super::tags::{Tag, Tagging, is_digest, normalize};
 use super::targets::{Attempts, Platform};
 use super::{ImageCatalog, InspectImage, ListTags};
-use crate::docker::{Mount, Settings, mounts};
+use crate::docker::{Json, Mount, Settings, mounts};
 use crate::error::{Error, Result};
 use crate::transport::{Engine, Node};
 
@@ -80,7 +80,7 @@ impl ClusterImage {
         let content = &self.latest.content;
         let kind = [&settings.json, &content.settings]
             .into_iter()
-            .find_map(|config| config["Healthcheck"]["Test"][0].as_str());
+            .find_map(|config| config.field("Healthcheck").field("Test").texts().next());
         kind.map_or(!content.is_known(), |kind| kind != "NONE")
     }
 

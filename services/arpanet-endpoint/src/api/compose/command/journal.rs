@@ -16,7 +16,7 @@ use crate::transport::{ClientConnection, Nodes};
 pub(super) const QUIET_TIME: Duration = Duration::from_millis(1_500);
 /// After this time without a request, a client has ended, or is busy with a hook.
 const ABSENCE_TIME: Duration = Duration::from_secs(5);
-/// The same for a client that waits for a container, and is still connected. Its machine or its link can stall.
+/// A client's machine or link can stall. So one that waits for a container, and is still connected, may be silent for this time.
 const STALL_TIME: Duration = Duration::from_secs(15);
 
 /// A container that the command has stopped or created.
@@ -187,12 +187,12 @@ impl Journal {
         self.connections.push(connection.clone());
     }
 
-    /// Whether the client has sent nothing for some time, and has not just stalled.
+    /// Whether the client has sent nothing for some time. A [stall](Self::is_stalled) does not count.
     pub(super) fn is_silent_for(&self, time: Duration) -> bool {
         self.activities == 0 && self.last_activity.elapsed() >= time && !self.is_stalled()
     }
 
-    /// Whether the client is late with its next look at a container for which it waits, but has not ended.
+    /// Whether the client has missed its next poll of a container, but is still connected and can continue.
     pub(super) fn is_stalled(&self) -> bool {
         !self.unmet.is_empty()
             && (QUIET_TIME..STALL_TIME).contains(&self.last_activity.elapsed())

@@ -519,6 +519,7 @@ impl Commands {
         {
             let mut journal = command.journal.lock();
             if journal.has_client() && journal.failure.is_none() {
+                // `Commands::note_connection` misses a dependency that this command has not changed.
                 journal.note_connection(connection);
                 journal.note_inspection(&self.inventories.site.nodes(), shown, !is_followed);
             }

@@ -83,12 +83,14 @@ fn the_home_node_forwards_the_ports_of_a_container_on_another_node() {
     let why = lab.arpanet2("node3", "why outside node1:8080");
     assert_contains(&why, &["shop/web publishes the port 8080/tcp on node 0.1"]);
 
+    // The agent closes the sockets one by one.
     let is_free = || {
         let bind = || {
-            (
+            [
                 TcpListener::bind("0.0.0.0:8080").is_ok(),
+                TcpListener::bind("127.0.0.1:8081").is_ok(),
                 UdpSocket::bind("0.0.0.0:5353").is_ok(),
-            )
+            ]
         };
         home.run(bind).unwrap()
     };
@@ -97,7 +99,7 @@ fn the_home_node_forwards_the_ports_of_a_container_on_another_node() {
         &project.try_run("node1", rival).err,
         &["already allocated by shop/web"],
     );
-    assert_eq!(is_free(), (false, false));
+    assert_eq!(is_free(), [false; 3]);
     let (open, _) = connect(&client, HOME).unwrap();
     lab.restart_agent("node1");
     echo(&open, 1000);
@@ -105,7 +107,7 @@ fn the_home_node_forwards_the_ports_of_a_container_on_another_node() {
     wait_for_all_engines(lab);
 
     project.run("node2", "docker compose stop");
-    wait_for_eq((true, true), is_free);
+    wait_for_eq([true; 3], is_free);
     let _program = home
         .run(|| TcpListener::bind("127.0.0.1:8081"))
         .unwrap()

@@ -355,7 +355,7 @@ impl Discovery for GossipDiscovery {
 
     async fn roster(&self) -> Result<Roster> {
         self.running()
-            .and_then(|running| running.driver.call(|engine, _| engine.roster().clone()))
+            .and_then(|running| running.driver.read(|engine| engine.roster().clone()))
             .map_err(|error| with_context("read the roster", error))
     }
 

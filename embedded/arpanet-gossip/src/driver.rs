@@ -55,7 +55,8 @@ struct SharedDriver {
 struct DriverInner {
     engine: GossipEngine,
     next_reseed: Duration,
-    pending_operations: HashMap<OperationId, oneshot::Sender<OperationResult>>,
+    /// The callers that wait for each operation. Writes that are sent together have the same one.
+    pending_operations: HashMap<OperationId, Vec<oneshot::Sender<OperationResult>>>,
     /// `None` after the driver has stopped.
     event_handler: Option<EventHandler>,
     /// Whether the task ends when all datagrams are sent.
@@ -78,9 +79,11 @@ impl EngineDriver {
         event_handler: EventHandler,
         make: impl FnOnce(Duration) -> Result<GossipEngine>,
     ) -> Result<Self> {
+        let mut engine = make(Duration::ZERO)?;
+        engine.collect_writes();
         let shared = Arc::new(SharedDriver {
             inner: Mutex::new(DriverInner {
-                engine: make(Duration::ZERO)?,
+                engine,
                 next_reseed: RESEED_INTERVAL,
                 pending_operations: HashMap::new(),
                 event_handler: Some(event_handler),
@@ -115,6 +118,13 @@ impl EngineDriver {
         Ok(result)
     }
 
+    /// Like [`call`](Self::call), for a query. It does not wake the driver's task, which can be on another thread.
+    pub(crate) fn read<R>(&self, query: impl FnOnce(&GossipEngine) -> R) -> Result<R> {
+        let inner = self.shared.lock();
+        inner.event_handler.as_ref().ok_or_else(stopped_error)?;
+        Ok(query(&inner.engine))
+    }
+
     /// Starts an operation and waits for its result. Cancellation does not cancel the operation.
     ///
     /// # Errors
@@ -133,10 +143,9 @@ impl EngineDriver {
             inner.reseed(now);
             let id = operation(&mut inner.engine, now)?;
             let (sender, receiver) = oneshot::channel();
-            inner
-                .pending_operations
-                .retain(|_, pending| !pending.is_closed());
-            inner.pending_operations.insert(id, sender);
+            let pending = &mut inner.pending_operations;
+            pending.retain(|_, callers| !callers.iter().all(oneshot::Sender::is_closed));
+            pending.entry(id).or_default().push(sender);
             inner.dispatch_events();
             receiver
         };
@@ -208,13 +217,14 @@ impl SharedDriver {
         inner.dispatch_events();
     }
 
-    /// Runs due timers. Returns the next deadline, and whether the driver continues.
+    /// Sends the writes since the last call, and runs due timers. Returns the next deadline, and whether the driver continues.
     fn run_due_timers(&self) -> (Option<Duration>, bool) {
         let mut inner = self.lock();
         let now = self.now();
         if now >= inner.next_reseed {
             inner.reseed(now);
         }
+        inner.engine.send_open_push(now);
         if inner
             .engine
             .next_deadline()
@@ -241,12 +251,7 @@ impl DriverInner {
     fn dispatch_events(&mut self) {
         while let Some(event) = self.engine.poll_event() {
             match event {
-                GossipEvent::OperationFinished { id, result } => {
-                    if let Some(pending) = self.pending_operations.remove(&id) {
-                        // The caller may have been cancelled.
-                        let _ = pending.send(result);
-                    }
-                }
+                GossipEvent::OperationFinished { id, result } => self.notify_callers(id, result),
                 event => {
                     if let Some(event_handler) = &mut self.event_handler {
                         event_handler(DriverEvent::Engine(event));
@@ -254,6 +259,19 @@ impl DriverInner {
                 }
             }
         }
+    }
+
+    /// Ignores callers that were cancelled. Only an admission can be rejected, and it has one caller.
+    fn notify_callers(&mut self, id: OperationId, result: OperationResult) {
+        let mut callers = self.pending_operations.remove(&id).unwrap_or_default();
+        let last = callers.pop();
+        if let OperationResult::Completed { unacknowledged } = &result {
+            for caller in callers {
+                let unacknowledged = unacknowledged.clone();
+                let _ = caller.send(OperationResult::Completed { unacknowledged });
+            }
+        }
+        let _ = last.map(|caller| caller.send(result));
     }
 
     /// Adds fresh random numbers of the system. Copies of a virtual machine have different ones from then on.

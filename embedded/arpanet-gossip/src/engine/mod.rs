@@ -33,6 +33,7 @@ mod keys_tests;
 mod links;
 mod lost_key;
 mod membership;
+mod pushes;
 mod records;
 mod recovery;
 mod solicitation;
@@ -68,6 +69,7 @@ use self::incarnations::UnconfirmedUpdate;
 use self::keys::Keyring;
 use self::links::RecentPacket;
 use self::membership::{DirectProbe, MemberStatus};
+use self::pushes::OpenPush;
 use self::traffic::TrafficKind;
 pub use self::traffic::{GossipTraffic, TrafficCount};
 use crate::config::{GossipConfig, ms};
@@ -244,6 +246,8 @@ pub struct GossipEngine {
     /// their timeout.
     own_record_requests: (u64, u32, Duration),
     republish_deadline: Option<Duration>,
+    collects_writes: bool,
+    open_push: Option<OpenPush>,
     broadcasts: BTreeMap<u64, Broadcast>,
     /// Living members that may have missed writes of this node, and the times of their next probes.
     lagging_peers: BTreeMap<NodeAddr, Duration>,
@@ -350,6 +354,8 @@ impl GossipEngine {
             local_records: BTreeMap::new(),
             own_record_requests: (0, 0, Duration::ZERO),
             republish_deadline: None,
+            collects_writes: false,
+            open_push: None,
             broadcasts: BTreeMap::new(),
             lagging_peers: BTreeMap::new(),
             gaps: BTreeMap::new(),

@@ -7,12 +7,11 @@ use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use bytes::Bytes;
 
 use super::anti_entropy::SyncScope;
-use super::broadcast::BroadcastPayload;
 use super::{GossipEngine, GossipEvent, OperationId};
 use crate::config::ms;
 use crate::record::{MAX_RECORDS_PER_NODE, MAX_VALUE_BYTES, validate_key};
 use crate::store::{Changes, DeltaResult, INVENTORY_KEY};
-use crate::wire::{self, Delta, GossipMessage, SignedRecord, TARGET_MESSAGE_BYTES};
+use crate::wire::{self, Delta, SignedRecord};
 
 /// The key of a record that marks a node as having left. Keys that start with `~` are reserved.
 pub(super) const LEFT_KEY: &str = "~left";
@@ -60,7 +59,7 @@ impl GossipEngine {
         }
         self.local_records.insert(key.to_owned(), value.clone());
         let delta = self.write_local_record(key, Some(value), now);
-        Ok(self.broadcast_delta(delta, now))
+        Ok(self.push(delta, now))
     }
 
     /// Removes a record. Removing a record that does not exist does nothing.
@@ -70,7 +69,7 @@ impl GossipEngine {
             return self.completed_operation();
         }
         let delta = self.write_local_record(key, None, now);
-        self.broadcast_delta(delta, now)
+        self.push(delta, now)
     }
 
     /// Removes all records of this node and announces that it leaves. When the operation has finished, call
@@ -213,38 +212,13 @@ impl GossipEngine {
         writes: impl IntoIterator<Item = (String, Option<Bytes>)>,
         now: Duration,
     ) -> Option<OperationId> {
-        let mut batch: Option<(Delta, usize)> = None;
+        let mut operation = None;
         for (key, value) in writes {
             let delta = self.write_local_record(&key, value, now);
-            let size = delta
-                .records
-                .iter()
-                .map(SignedRecord::encoded_size)
-                .sum::<usize>();
-            batch = match batch {
-                Some((mut batch, before)) if before + size <= TARGET_MESSAGE_BYTES => {
-                    batch.to = delta.to;
-                    batch.records.extend(delta.records);
-                    Some((batch, before + size))
-                }
-                Some((full_batch, _)) => {
-                    self.broadcast_delta(full_batch, now);
-                    Some((delta, size))
-                }
-                None => Some((delta, size)),
-            };
+            operation = Some(self.add_to_push(delta, now));
         }
-        batch.map(|(batch, _)| self.broadcast_delta(batch, now))
-    }
-
-    /// Sends a delta to all living members.
-    fn broadcast_delta(&mut self, delta: Delta, now: Duration) -> OperationId {
-        let id = self.fresh_id();
-        self.broadcast(
-            id,
-            BroadcastPayload::Message(GossipMessage::Push { id, delta }),
-            now,
-        )
+        self.send_open_push(now);
+        operation
     }
 
     fn schedule_gap_sync(&mut self, owner: NodeAddr, from: NodeAddr, now: Duration) {

@@ -269,3 +269,16 @@ async fn rejects_the_key_of_another_identity() {
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
     assert!(!format!("{wrong:?}").contains("9, 9"), "{wrong:?}");
 }
+
+#[tokio::test]
+async fn each_concurrent_write_returns_when_the_others_have_it() {
+    let [one, two, _three] = three_nodes().await;
+    let register = async |number| {
+        let instance = two.instance(&format!("w{number}"), "web");
+        let result = two.discovery.register(instance.clone()).await.unwrap();
+        let found = one.discovery.lookup(&service("web")).await.unwrap();
+        assert!(found.contains(&instance) || result.unacknowledged.contains(&addr(1)));
+    };
+    let writes = futures_util::future::join_all((0..30).map(register));
+    with_timeout("the writes", writes).await;
+}

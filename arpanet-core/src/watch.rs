@@ -59,6 +59,8 @@ struct Pending<K, V> {
     changed: BTreeMap<K, Option<V>>,
     stale_changes: VecDeque<bool>,
     closed: bool,
+    /// See [`Watch::ignoring`].
+    is_ignored: fn(&K) -> bool,
 }
 
 impl<K: Ord + Clone, V: Clone> Subscriber<K, V> {
@@ -66,7 +68,7 @@ impl<K: Ord + Clone, V: Clone> Subscriber<K, V> {
     fn record(&self, key: &K, value: Option<&V>) {
         let matching = value.filter(|value| (self.filter)(key, value));
         let mut state = self.state.lock();
-        if state.snapshot_due {
+        if state.snapshot_due || (state.is_ignored)(key) {
             return;
         }
         match matching {
@@ -77,7 +79,9 @@ impl<K: Ord + Clone, V: Clone> Subscriber<K, V> {
                 state.changed.insert(key.clone(), None);
             }
             None => {
+                // The reader has nothing to read, so it is not woken.
                 state.changed.remove(key);
+                return;
             }
         }
         drop(state);
@@ -239,6 +243,7 @@ impl<K: Ord + Clone, V: Clone + PartialEq> WatchHub<K, V> {
                 changed: BTreeMap::new(),
                 stale_changes: VecDeque::from_iter(hub.stale.then_some(true)),
                 closed: false,
+                is_ignored: |_| false,
             }),
             changed: AtomicWaker::new(),
         });
@@ -284,6 +289,12 @@ impl<K: Ord + Clone, V: Clone> Watch<K, V> {
         self
     }
 
+    /// Leaves keys out of a watch that has not been read yet.
+    pub(crate) fn ignoring(self, is_ignored: fn(&K) -> bool) -> Self {
+        self.subscriber.state.lock().is_ignored = is_ignored;
+        self
+    }
+
     /// Waits for the next change. The first one is a [`Change::Snapshot`]. Returns `None` after the hub was closed.
     ///
     /// No change is lost if the future is dropped.
@@ -315,6 +326,7 @@ impl<K: Ord + Clone, V: Clone> Watch<K, V> {
                 .set
                 .iter()
                 .filter(|(key, value)| (self.subscriber.filter)(key, value))
+                .filter(|(key, _)| !(state.is_ignored)(key))
                 .map(|(key, value)| (key.clone(), value.clone()))
                 .collect();
             state.known_keys = set.keys().cloned().collect();
@@ -404,6 +416,32 @@ mod tests {
         assert_eq!(watch.next().await, Some(Change::Fresh));
         assert_eq!(watch.next().await, Some(Change::Upsert(1, 1)));
         assert_eq!(watch.next().await, None);
+    }
+
+    #[test]
+    fn wakes_no_reader_for_keys_that_it_does_not_get() {
+        #[derive(Default)]
+        struct Wakes(Mutex<u32>);
+        impl std::task::Wake for Wakes {
+            fn wake(self: Arc<Self>) {
+                *self.0.lock() += 1;
+            }
+        }
+        let (hub, wakes) = (WatchHub::new(), Arc::new(Wakes::default()));
+        hub.upsert("ignored", 1);
+        let watch = hub.watch_where(|key, _| *key != "filtered");
+        let mut watch = watch.ignoring(|key| *key == "ignored");
+        assert_eq!(watch.try_next(), Some(Some(Change::Snapshot([].into()))));
+        let waker = Arc::clone(&wakes).into();
+        let poll = Pin::new(&mut watch).poll_next(&mut Context::from_waker(&waker));
+        assert!(poll.is_pending());
+        for key in ["filtered", "ignored"] {
+            hub.upsert(key, 2);
+            hub.remove(&key);
+        }
+        assert_eq!((*wakes.0.lock(), watch.try_next()), (0, None));
+        hub.upsert("a", 1);
+        assert_eq!(*wakes.0.lock(), 1);
     }
 
     #[tokio::test]

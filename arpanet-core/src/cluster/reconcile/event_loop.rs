@@ -10,7 +10,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::admission::ClusterKeys;
-use crate::cluster::{ClusterEvent, NodeInner};
+use crate::cluster::{ClusterEvent, NodeInner, record};
 use crate::discovery::{Member, Record, RecordKey};
 use crate::runtime::{Container, Runtime};
 use crate::task::spawn_boxed;
@@ -164,10 +164,17 @@ impl NodeInner {
 
     /// Starts the reconciler task. When this returns, the first reconciliation has finished.
     pub(crate) async fn spawn_reconciler(self: &Arc<Self>) -> Result<AbortHandle> {
+        let is_of_endpoint =
+            |(_, key): &(NodeAddr, RecordKey)| key.starts_with(record::ENDPOINT_PREFIX);
         let mut sources = WatchedSources {
             members: self.discovery.watch_members().await?,
             records: match self.discovery.capabilities().records {
-                true => Some(self.discovery.watch_records("").await?),
+                true => Some(
+                    self.discovery
+                        .watch_records("")
+                        .await?
+                        .ignoring(is_of_endpoint),
+                ),
                 false => None,
             },
             containers: self

@@ -3,11 +3,9 @@
 use std::collections::BTreeSet;
 use std::mem::take;
 
-use futures_util::future::join;
-
 use super::desired_state::DesiredContainer;
 use super::scope::ReconcileScope;
-use super::writes::{Subject, Writes};
+use super::writes::{Replacement, Subject, Writes};
 use super::{AppliedState, ReconcileReport};
 use crate::cluster::privileges::is_privileged;
 use crate::cluster::{ClusterEvent, NodeInner};
@@ -89,19 +87,15 @@ impl NodeInner {
         }
         let renamed = scope.renamed_instances.iter().filter(|_| containers_known);
         let removals = Writes::removing(renamed, &scope.replaced_claims);
-        let changes_only_records = !has_new_address && !additions.is_empty();
-        let writes = async {
-            let added = additions.send(&*self.discovery).await;
-            [added, removals.send(&*self.discovery).await]
-        };
-        // The addresses have their routes already, so the records of ingress can be sent together with the other writes.
-        let ingress = async {
-            if changes_only_records {
-                self.reconcile_ingress(applied, report).await;
-            }
-        };
-        for outcomes in join(writes, ingress).await.0 {
-            outcomes.record(applied, report);
+        // The addresses have their routes now, so the records of ingress can be sent together with the other writes.
+        if additions.is_empty() {
+            self.write(removals, applied, report).await;
+        } else {
+            let writes = Replacement {
+                additions,
+                removals,
+            };
+            self.reconcile_ingress(applied, report, writes).await;
         }
     }
 
@@ -154,8 +148,17 @@ impl NodeInner {
             .await;
             self.detach_stale_addresses(applied, scope, report).await;
         }
-        self.write(Writes::removing([], &scope.stale_claims), applied, report)
-            .await;
+        let removals = Writes::removing([], &scope.stale_claims);
+        // The records of ingress for a container that is still to be applied must not precede its claims.
+        if removals.is_empty() || !scope.desired.is_empty() {
+            self.write(removals, applied, report).await;
+        } else {
+            let writes = Replacement {
+                removals,
+                ..Replacement::default()
+            };
+            self.reconcile_ingress(applied, report, writes).await;
+        }
     }
 
     async fn detach_stale_addresses(

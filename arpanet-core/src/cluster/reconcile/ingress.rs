@@ -3,26 +3,25 @@
 use std::collections::BTreeSet;
 use std::mem::take;
 
-use super::writes::send_together;
+use super::writes::Replacement;
 use super::{AppliedState, ReconcileReport};
 use crate::cluster::node_view::NodeView;
 use crate::cluster::{NodeInner, record};
 use crate::ingress::{IngressPlan, LocalRecords};
 use crate::overlay::AttachAddr;
-use crate::{ContainerName, NodeAddr, Result};
+use crate::{NodeAddr, Result};
 
-/// The parts of ingress that the overlay and discovery have.
+/// The part of ingress that the overlay has.
 #[derive(Debug, Default)]
 pub(super) struct AppliedIngress {
     plan: Option<IngressPlan>,
-    records: LocalRecords,
     /// Whether the last reconciliation has applied everything.
     is_current: bool,
 }
 
 impl AppliedState {
     /// While the engine is not available, the attached containers keep their stored records.
-    fn ingress_records(&self, view: &NodeView, node: NodeAddr) -> LocalRecords {
+    fn desired_ingress(&self, view: &NodeView, node: NodeAddr) -> LocalRecords {
         if view.containers_known {
             return view.local_ingress(node, |name, addr| {
                 let key = (name.clone(), AttachAddr::Application(addr));
@@ -40,40 +39,52 @@ impl AppliedState {
 
 impl NodeInner {
     /// Changes the overlay first, so that a container is ready when other nodes learn of it.
+    ///
+    /// Also sends the caller's `writes`, so that other nodes handle them and the records of ingress as one change.
     pub(super) async fn reconcile_ingress(
         &self,
         applied: &mut AppliedState,
         report: &mut ReconcileReport,
+        mut writes: Replacement,
     ) {
-        if !self.overlay.capabilities().ingress || !self.discovery.capabilities().records {
-            return;
+        let mut result = None;
+        if let Some(plan) = self.changed_plan(applied, report) {
+            applied.ingress.is_current = false;
+            let planned = self.apply_plan(&mut applied.ingress, plan).await;
+            let records = match planned {
+                Ok(()) => self.view().ingress.local.clone(),
+                Err(_) => self.view().ingress.failing_records(),
+            };
+            result = Some(planned.and(self.add_ingress_records(&mut writes, applied, &records)));
         }
-        let plan = {
-            let mut view = self.view();
-            let records = applied.ingress_records(&view, self.addr);
-            view.set_local_ingress(records);
-            let stored = self.membership.update(
-                |membership| membership.ingress == view.ingress.stored,
-                |membership| membership.ingress = view.ingress.stored.clone(),
-            );
-            report.add_result(stored.map(drop));
-            if !take(&mut view.records.ingress.has_changed) && applied.ingress.is_current {
-                return;
-            }
-            view.plan_ingress(self.addr, self.overlay.capabilities().published_ports)
-        };
-        let applied = &mut applied.ingress;
-        applied.is_current = false;
-        let planned = self.apply_plan(applied, plan).await;
-        let records = match planned {
-            Ok(()) => self.view().ingress.local.clone(),
-            Err(_) => self.view().ingress.failing_records(),
-        };
-        let published = self.publish_ingress(applied, records).await;
-        let result = planned.and(published);
-        let result = result.and(self.publish_ingress_problems().await);
-        applied.is_current = result.is_ok();
-        report.add_result(result);
+        let are_added = self.write(writes.additions, applied, report).await;
+        let are_removed = self.write(writes.removals, applied, report).await;
+        if let Some(result) = result {
+            let result = result.and(self.publish_ingress_problems().await);
+            applied.ingress.is_current = are_added && are_removed && result.is_ok();
+            report.add_result(result);
+        }
+    }
+
+    /// Updates the records of this node's containers. Returns `None` if nothing has changed since everything was applied.
+    fn changed_plan(
+        &self,
+        applied: &AppliedState,
+        report: &mut ReconcileReport,
+    ) -> Option<IngressPlan> {
+        if !self.overlay.capabilities().ingress || !self.discovery.capabilities().records {
+            return None;
+        }
+        let mut view = self.view();
+        let records = applied.desired_ingress(&view, self.addr);
+        view.set_local_ingress(records);
+        let stored = self.membership.update(
+            |membership| membership.ingress == view.ingress.stored,
+            |membership| membership.ingress = view.ingress.stored.clone(),
+        );
+        report.add_result(stored.map(drop));
+        (take(&mut view.records.ingress.has_changed) || !applied.ingress.is_current)
+            .then(|| view.plan_ingress(self.addr, self.overlay.capabilities().published_ports))
     }
 
     async fn apply_plan(&self, applied: &mut AppliedIngress, plan: IngressPlan) -> Result<()> {
@@ -87,31 +98,23 @@ impl NodeInner {
         Ok(())
     }
 
-    async fn publish_ingress(
+    fn add_ingress_records(
         &self,
-        applied: &mut AppliedIngress,
-        records: LocalRecords,
+        writes: &mut Replacement,
+        applied: &mut AppliedState,
+        records: &LocalRecords,
     ) -> Result<()> {
-        let key_of = |name: &ContainerName| format!("{}{name}", record::INGRESS_PREFIX);
-        let mut stale: BTreeSet<String> = applied.records.keys().map(key_of).collect();
         let prefix = record::INGRESS_PREFIX;
+        let mut stale = BTreeSet::from_iter(applied.ingress_records.keys().cloned());
         stale.extend(self.view().records.keys_of(self.addr, prefix).cloned());
-        let mut writes = Vec::new();
-        for (name, container) in &records {
-            let key = key_of(name);
+        for (name, container) in records {
+            let (key, value) = (format!("{prefix}{name}"), record::encode(container)?);
             stale.remove(&key);
-            if applied.records.get(name) != Some(container) {
-                applied.records.remove(name);
-                let value = record::encode(container)?;
-                writes.push(async move { self.discovery.publish(&key, value).await });
-            }
+            writes.additions.set_ingress(applied, key, Some(value));
         }
-        (send_together(writes).await.into_iter()).try_for_each(|result| result.map(drop))?;
-        applied.records = records;
-        let retractions = stale.iter().map(|key| self.discovery.retract(key));
-        send_together(retractions.collect())
-            .await
-            .into_iter()
-            .collect()
+        for key in stale {
+            writes.removals.set_ingress(applied, key, None);
+        }
+        Ok(())
     }
 }

@@ -28,6 +28,7 @@ pub(super) use self::resolvers::ContainerResolvers;
 use self::scope::ContainerFootprint;
 use self::shared_records::PublishedRecords;
 pub(super) use self::shared_records::SharedState;
+use self::writes::Replacement;
 use super::drain::drain_key;
 use super::{ClusterEvent, NodeInner};
 use crate::addr::PluginBlock;
@@ -65,6 +66,7 @@ pub(crate) struct AppliedState {
     /// The plugin subnets in the published record of this node.
     plugins: BTreeSet<PluginBlock>,
     pub(crate) claims: BTreeMap<String, Option<Bytes>>,
+    ingress_records: BTreeMap<String, Option<Bytes>>,
     pub(crate) instances: BTreeMap<InstanceId, Option<Instance>>,
     pub(crate) lost_addresses: BTreeSet<(ContainerName, AppAddr)>,
     /// The container health that was last reported by an event.
@@ -147,7 +149,8 @@ impl NodeInner {
         self.reconcile_ranges(&mut applied, &mut report).await;
         report.add_result(self.reconcile_refusals(&mut applied.refusals).await);
         self.reconcile_containers(&mut applied, &mut report).await;
-        self.reconcile_ingress(&mut applied, &mut report).await;
+        self.reconcile_ingress(&mut applied, &mut report, Replacement::default())
+            .await;
         self.reconcile_redirects(&mut applied.redirects, &mut report)
             .await;
         self.publish_shared_records(&mut applied.shared, &mut report)

@@ -1,5 +1,7 @@
 //! Sends writes to discovery together. Each one waits for the most distant member, so a sequence would cost a round trip for each.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 
@@ -11,7 +13,7 @@ use crate::{AppAddr, Claim, ContainerName, Discovery, InstanceId, Result};
 /// Limits the burst of a node that publishes all of its containers.
 const MAX_CONCURRENT_WRITES: usize = 16;
 
-pub(super) async fn send_together<W: Future>(writes: Vec<W>) -> Vec<W::Output> {
+async fn send_together<W: Future>(writes: Vec<W>) -> Vec<W::Output> {
     stream::iter(writes)
         .buffered(MAX_CONCURRENT_WRITES)
         .collect()
@@ -63,7 +65,7 @@ impl Subject {
     }
 }
 
-/// Claims and instances that can be written in any order.
+/// Claims, instances and records of ingress that can be written in any order.
 #[derive(Debug, Default)]
 pub(super) struct Writes(Vec<(Write, Subject)>);
 
@@ -95,7 +97,25 @@ impl Writes {
         }
     }
 
-    pub(super) async fn send(self, discovery: &dyn Discovery) -> Outcomes {
+    /// Adds the record of a container's public ports, or its removal, unless it is published already.
+    pub(super) fn set_ingress(
+        &mut self,
+        applied: &mut AppliedState,
+        key: String,
+        value: Option<Bytes>,
+    ) {
+        let published = applied.ingress_records.entry(key.clone()).or_default();
+        if value.is_none() || *published != value {
+            *published = None;
+            let write = match value {
+                Some(value) => Write::Publish(key, value),
+                None => Write::Retract(key),
+            };
+            self.0.push((write, Subject::Other));
+        }
+    }
+
+    async fn send(self, discovery: &dyn Discovery) -> Outcomes {
         let sends = self.0.into_iter().map(|(write, subject)| async move {
             let result = write.send(discovery).await;
             (result.map(|()| write), subject)
@@ -104,18 +124,27 @@ impl Writes {
     }
 }
 
+/// Writes in two steps, so that other nodes get what is added before they lose what it replaces.
+#[derive(Debug, Default)]
+pub(super) struct Replacement {
+    pub(super) additions: Writes,
+    pub(super) removals: Writes,
+}
+
 #[derive(Debug)]
 #[must_use]
-pub(super) struct Outcomes(Vec<(Result<Write>, Subject)>);
+struct Outcomes(Vec<(Result<Write>, Subject)>);
 
 impl Outcomes {
     /// Returns whether all writes have succeeded.
-    pub(super) fn record(self, applied: &mut AppliedState, report: &mut ReconcileReport) -> bool {
+    fn record(self, applied: &mut AppliedState, report: &mut ReconcileReport) -> bool {
         let have_succeeded = self.0.iter().all(|(result, _)| result.is_ok());
         for (result, subject) in self.0 {
             match result {
-                Ok(Write::Publish(key, value)) => drop(applied.claims.insert(key, Some(value))),
-                Ok(Write::Retract(key)) => drop(applied.claims.remove(&key)),
+                Ok(Write::Publish(key, value)) => {
+                    drop(applied.records_like(&key).insert(key, Some(value)))
+                }
+                Ok(Write::Retract(key)) => drop(applied.records_like(&key).remove(&key)),
                 Ok(Write::Register(instance)) => {
                     (applied.instances).insert(instance.id.clone(), Some(instance));
                 }
@@ -124,6 +153,16 @@ impl Outcomes {
             }
         }
         have_succeeded
+    }
+}
+
+impl AppliedState {
+    /// Returns the published records of the kind that a key has.
+    fn records_like(&mut self, key: &str) -> &mut BTreeMap<String, Option<Bytes>> {
+        match key.starts_with(record::INGRESS_PREFIX) {
+            true => &mut self.ingress_records,
+            false => &mut self.claims,
+        }
     }
 }
 

@@ -8,8 +8,8 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use serde::{Deserialize, Serialize};
 
-use crate::Netlink;
 use crate::error::IoContext;
+use crate::{Link, Netlink};
 
 /// An IP address of a link.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -27,7 +27,10 @@ impl Netlink {
     /// # Errors
     /// [`arpanet_core::ErrorKind::Unavailable`] if addresses change during every attempt to read them.
     pub async fn addresses(&self) -> Result<Vec<Address>> {
-        let links = self.links().await?;
+        self.addresses_on(&self.links().await?).await
+    }
+
+    pub(crate) async fn addresses_on(&self, links: &[Link]) -> Result<Vec<Address>> {
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
         let entries = self.dump(request, "addresses").await?;
         let address = |entry| {

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::Namespace;
 use crate::error::{IoContext, backend_error, system_error};
+use crate::route_codec::RouteCodec;
 
 /// The kernel marks a dump as interrupted if the listed objects changed meanwhile. It is then repeated.
 const MAX_DUMP_ATTEMPTS: usize = 8;
@@ -51,7 +52,7 @@ impl Namespace {
                 TokioSocket::new(NETLINK_ROUTE)
             })?
             .map_err(|error| system_error("open", "can't open a netlink socket", error))?;
-        let (mut worker, connection, _): (proto::Connection<_, TokioSocket>, _, _) =
+        let (mut worker, connection, _): (proto::Connection<_, TokioSocket, RouteCodec>, _, _) =
             proto::from_socket_with_codec(socket);
         // Without these messages, a completed request could not be distinguished from a closed connection.
         worker.set_forward_ack(true);

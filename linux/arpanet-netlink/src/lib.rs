@@ -17,6 +17,7 @@ pub mod nftables;
 mod port;
 mod preflight;
 mod route;
+mod route_codec;
 mod rule;
 mod snapshot;
 mod socket_owner;

@@ -8,7 +8,7 @@ use arpanet_core::{ErrorKind, Result};
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{
-    InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    InfoData, InfoKind, InfoVeth, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkMessage,
 };
 use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVxlan, LinkWireguard};
 use serde::{Deserialize, Serialize};
@@ -153,7 +153,10 @@ impl Netlink {
     /// # Errors
     /// [`ErrorKind::Unavailable`] if links change during every attempt to list them.
     pub async fn links(&self) -> Result<Vec<Link>> {
-        let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
+        let mut message = LinkMessage::default();
+        let without_counters = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
+        message.attributes.push(without_counters);
+        let request = RouteNetlinkMessage::GetLink(message);
         let entries = self.dump(request, "links").await?;
         Ok(entries.into_iter().filter_map(parse_link).collect())
     }
@@ -444,6 +447,7 @@ fn check_link_name(name: &str) -> Result<()> {
     )
 }
 
+/// Gets only the attributes that [`route_codec`](crate::route_codec) keeps.
 fn parse_link(entry: RouteNetlinkMessage) -> Option<Link> {
     let RouteNetlinkMessage::NewLink(message) = entry else {
         return None;

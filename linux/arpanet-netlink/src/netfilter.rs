@@ -24,6 +24,12 @@ pub(crate) fn attributes() -> Attributes {
     Attributes::default()
 }
 
+impl AsRef<[u8]> for Attributes {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
 impl Attributes {
     pub(crate) fn bytes(mut self, kind: u16, value: &[u8]) -> Self {
         self.0.extend((4 + value.len() as u16).to_ne_bytes());

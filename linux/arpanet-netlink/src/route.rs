@@ -335,14 +335,17 @@ impl Netlink {
     /// # Errors
     /// [`arpanet_core::ErrorKind::Unavailable`] if routes change during every attempt to list them.
     pub async fn routes(&self) -> Result<Vec<Route>> {
-        let links = self.links().await?;
+        self.routes_on(&self.links().await?).await
+    }
+
+    pub(crate) async fn routes_on(&self, links: &[Link]) -> Result<Vec<Route>> {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::Inet;
         let request = RouteNetlinkMessage::GetRoute(message);
         let entries = self.dump(request, "routes").await?;
         Ok(entries
             .into_iter()
-            .filter_map(|entry| Route::from_message(entry, &links))
+            .filter_map(|entry| Route::from_message(entry, links))
             .collect())
     }
 

@@ -83,10 +83,11 @@ impl Netlink {
     /// # Errors
     /// [`arpanet_core::ErrorKind::Unavailable`] if the configuration changes during every attempt to read it.
     pub async fn snapshot(&self) -> Result<HostSnapshot> {
+        let links = self.links().await?;
         Ok(HostSnapshot {
-            links: self.links().await?.into_iter().collect(),
-            addresses: self.addresses().await?.into_iter().collect(),
-            routes: self.routes().await?.into_iter().collect(),
+            addresses: self.addresses_on(&links).await?.into_iter().collect(),
+            routes: self.routes_on(&links).await?.into_iter().collect(),
+            links: links.into_iter().collect(),
             rules: self.rules().await?.into_iter().collect(),
         })
     }

@@ -5,7 +5,7 @@ use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP};
 
 use super::expression::{Expressions, NFT_OBJECT_CT_TIMEOUT, timeout_name};
 use super::value::concatenation_layout;
-use super::{SET_NAME, Set, Statement, Table};
+use super::{Chain, SET_NAME, Set, Statement, Table};
 use crate::netfilter::{self, Attributes, attributes, find, values};
 
 const NFT_TABLE_F_OWNER: i32 = 2;
@@ -21,13 +21,16 @@ struct Transaction {
 }
 
 impl Transaction {
+    fn new(table: &Table) -> Self {
+        Self {
+            family: table.family,
+            messages: netfilter::message(libc::NFNL_MSG_BATCH_BEGIN, 0, &attributes()),
+        }
+    }
+
     /// Begins with the creation of a table, unless it exists.
     fn with_table(table: &Table) -> Self {
-        let begin = netfilter::message(libc::NFNL_MSG_BATCH_BEGIN, 0, &attributes());
-        let mut transaction = Self {
-            family: table.family,
-            messages: begin,
-        };
+        let mut transaction = Self::new(table);
         transaction.command(libc::NFT_MSG_NEWTABLE, NLM_F_CREATE, &in_table(table));
         transaction
     }
@@ -138,8 +141,8 @@ impl Transaction {
             self.add_set(table, set, id);
         }
         for (index, chain) in table.chains.iter().enumerate() {
-            let (kind, hook_name, hook) = chain.chain_type;
-            let name = format!("{kind}-{hook_name}-{index}");
+            let (kind, _, hook) = chain.chain_type;
+            let name = chain_name(chain, index);
             // `NFTA_HOOK_{HOOKNUM,PRIORITY}`, and `NFTA_CHAIN_{NAME,HOOK,TYPE}`
             let hook = attributes().number(1, hook).number(2, chain.priority);
             let body = in_table(table)
@@ -147,19 +150,23 @@ impl Transaction {
                 .nested(4, &hook)
                 .text(7, kind);
             self.command(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, &body);
-            for rule in &chain.rules {
-                for statement in rule {
-                    if let Statement::SetUdpTimeout(seconds) = statement {
-                        self.add_udp_timeout(table, *seconds);
-                    }
+            self.add_rules(table, &name, chain);
+        }
+    }
+
+    fn add_rules(&mut self, table: &Table, name: &str, chain: &Chain) {
+        for rule in &chain.rules {
+            for statement in rule {
+                if let Statement::SetUdpTimeout(seconds) = statement {
+                    self.add_udp_timeout(table, *seconds);
                 }
-                let expressions = rule
-                    .iter()
-                    .fold(Expressions::default(), Expressions::statement);
-                // `NFTA_RULE_{CHAIN,EXPRESSIONS}`
-                let body = in_table(table).text(2, &name).nested(4, &expressions.0);
-                self.command(libc::NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, &body);
             }
+            let expressions = rule
+                .iter()
+                .fold(Expressions::default(), Expressions::statement);
+            // `NFTA_RULE_{CHAIN,EXPRESSIONS}`
+            let body = in_table(table).text(2, name).nested(4, &expressions.0);
+            self.command(libc::NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, &body);
         }
     }
 
@@ -182,6 +189,11 @@ fn request(family: i32, command: i32, flags: u16, body: &Attributes) -> Vec<u8> 
         flags,
         body,
     )
+}
+
+fn chain_name(chain: &Chain, index: usize) -> String {
+    let (kind, hook_name, _) = chain.chain_type;
+    format!("{kind}-{hook_name}-{index}")
 }
 
 /// `NFTA_TABLE_NAME`, or the attribute `…_TABLE` of a chain, rule or set
@@ -248,5 +260,24 @@ pub(super) fn update_table(table: &Table) -> Vec<u8> {
     let mut transaction = Transaction::with_table(table);
     transaction.command(libc::NFT_MSG_DELRULE, 0, &in_table(table));
     transaction.add_content(table);
+    transaction.finish()
+}
+
+/// Replaces the sets and the rules that differ from those of a table with the same layout. Fails if the kernel lacks the table.
+pub(super) fn change_table(earlier: &Table, table: &Table) -> Vec<u8> {
+    let mut transaction = Transaction::new(table);
+    for (id, (earlier, set)) in (2..).zip(earlier.sets.iter().zip(&table.sets)) {
+        if earlier != set {
+            transaction.add_set(table, set, id);
+        }
+    }
+    for (index, (earlier, chain)) in earlier.chains.iter().zip(&table.chains).enumerate() {
+        if earlier != chain {
+            let name = chain_name(chain, index);
+            // `NFTA_RULE_CHAIN`
+            transaction.command(libc::NFT_MSG_DELRULE, 0, &in_table(table).text(2, &name));
+            transaction.add_rules(table, &name, chain);
+        }
+    }
     transaction.finish()
 }

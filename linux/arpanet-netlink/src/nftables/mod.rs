@@ -1,6 +1,6 @@
 //! Tables of nftables, with the few statements that arpanet2 needs. The program `nft` is not required.
 //!
-//! A [`Table`] is always changed as a whole, in one transaction. Tables of other programs are never changed.
+//! A [`Table`] is always changed in one transaction. Tables of other programs are never changed.
 
 mod expression;
 mod message;
@@ -293,6 +293,32 @@ impl Table {
             Err(_) => self.install(namespace)?,
         }
         Ok(())
+    }
+
+    /// Like [`update`](Self::update), but sends only the sets and chains that differ from `earlier`, which the kernel must have.
+    ///
+    /// # Errors
+    /// Same as [`install`](Self::install).
+    pub fn update_from(&self, earlier: &Self, namespace: &Namespace) -> Result<()> {
+        if self.layout() == earlier.layout()
+            && let Ok(socket) =
+                self.commit(namespace, "update", &message::change_table(earlier, self))
+        {
+            close_later(socket);
+            return Ok(());
+        }
+        self.update(namespace)
+    }
+
+    /// Returns all but the rules and the elements of the sets.
+    fn layout(&self) -> impl PartialEq {
+        let hooks = Vec::from_iter(self.chains.iter().map(|it| (it.chain_type, it.priority)));
+        let sets = Vec::from_iter(
+            self.sets
+                .iter()
+                .map(|it| (it.name, it.capacity, it.timeout)),
+        );
+        (&self.name, self.family, &self.address_set, hooks, sets)
     }
 
     /// Creates or replaces the table. It outlives the process.

@@ -4,5 +4,6 @@
 
 mod conntrack;
 mod kernel;
+mod nftables;
 mod undo_log;
 mod wireguard;

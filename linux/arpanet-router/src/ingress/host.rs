@@ -44,6 +44,19 @@ impl HostIngress {
         self.table.is_none()
     }
 
+    /// Whether the host has the rules of a plan with the same ports. Published ports can also need another attempt to bind them.
+    pub(super) fn is_current_for(&self, plan: &IngressPlan) -> bool {
+        let has_same_ports = |(applied, ..): &(Arc<IngressPlan>, _, _)| {
+            applied.addresses == plan.addresses
+                && applied.ports.keys().eq(plan.ports.keys())
+                && applied.published.is_empty()
+                && plan.published.is_empty()
+        };
+        !self.is_new()
+            && self.problem.is_none()
+            && self.table_cache.inputs().is_some_and(has_same_ports)
+    }
+
     /// Takes the links and addresses of the host.
     pub(super) fn observe(&mut self, host: &HostSnapshot) {
         let bridges = Vec::from_iter(container_bridges(host.links.iter()));

@@ -66,25 +66,44 @@ pub(crate) struct IngressState {
     error: Option<String>,
 }
 
+/// What a pass of ingress covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// A deploy changes the targets of a port many times, and only the router knows them.
+    Router,
+    RouterAndHost,
+    /// Both, with the parts that other programs can have removed.
+    Verification,
+}
+
 impl Router {
     pub(crate) async fn set_ingress(&self, plan: &IngressPlan) -> Result<()> {
         let mut ingress = self.ingress.lock().await;
         ingress.plan = Some(Arc::new(plan.clone()));
-        self.apply_ingress(&mut ingress, false).await
+        let scope = match ingress.host.is_current_for(plan) && ingress.error.is_none() {
+            true => Scope::Router,
+            false => Scope::RouterAndHost,
+        };
+        self.apply_ingress(&mut ingress, scope).await
     }
 
     /// Adapts ingress to the programs of the host. With `verify`, it also adapts to its network, and restores missing parts.
     pub(crate) async fn refresh_ingress(&self, verify: bool) {
         let mut ingress = self.ingress.lock().await;
         // `ingress_problems` reports the error.
-        let _ = self.apply_ingress(&mut ingress, verify).await;
+        let scope = if verify {
+            Scope::Verification
+        } else {
+            Scope::RouterAndHost
+        };
+        let _ = self.apply_ingress(&mut ingress, scope).await;
     }
 
     /// Configures a container again, because its link is new.
     pub(crate) async fn refresh_instance(&self, ip: Ipv4Addr) {
         let mut ingress = self.ingress.lock().await;
         if ingress.instances.remove(&ip).is_some() {
-            let _ = self.apply_ingress(&mut ingress, false).await;
+            let _ = self.apply_ingress(&mut ingress, Scope::RouterAndHost).await;
         }
     }
 
@@ -110,7 +129,8 @@ impl Router {
         Ok(plan.ports.keys().map(|it| (*it, count(*it))).collect())
     }
 
-    async fn apply_ingress(&self, ingress: &mut IngressState, verify: bool) -> Result<()> {
+    async fn apply_ingress(&self, ingress: &mut IngressState, scope: Scope) -> Result<()> {
+        let verify = scope == Scope::Verification;
         let Some(plan) = ingress.plan.clone() else {
             return Ok(());
         };
@@ -127,7 +147,7 @@ impl Router {
         if is_on_host || ingress.table.is_some() || *plan != IngressPlan::default() {
             result = self.apply_in_router(ingress, &plan, path, verify).await;
         }
-        if result.is_ok() && (is_on_host || !plan.ports.is_empty()) {
+        if result.is_ok() && scope != Scope::Router && (is_on_host || !plan.ports.is_empty()) {
             result = self
                 .apply_on_host(ingress, plan, verify || !is_on_host)
                 .await;
@@ -147,9 +167,14 @@ impl Router {
         let inputs = (Arc::clone(plan), mtu, path.has_narrow_path);
         let build = || router_policy::table(self.node, path, plan);
         let table = ingress.table_cache.get(inputs, build);
-        if ingress.table.take().as_ref() != Some(&table) {
+        let earlier = ingress.table.take();
+        if earlier.as_ref() != Some(&table) {
             let (router, copy) = (self.namespace().clone(), Arc::clone(&table));
-            self.table_updates.run(move || copy.update(&router)).await?;
+            let update = move || match earlier {
+                Some(earlier) => copy.update_from(&earlier, &router),
+                None => copy.update(&router),
+            };
+            self.table_updates.run(update).await?;
         }
         ingress.table = Some(table);
         // A repair can have replaced the link to the host.

@@ -15,6 +15,11 @@ impl<I> Default for TableCache<I> {
 }
 
 impl<I: PartialEq> TableCache<I> {
+    /// Returns the inputs of the last table.
+    pub(super) fn inputs(&self) -> Option<&I> {
+        self.0.as_ref().map(|(inputs, _)| inputs)
+    }
+
     /// Returns the table for these inputs. They must include everything that can change the result of `build`.
     pub(super) fn get(&mut self, inputs: I, build: impl FnOnce() -> Table) -> Arc<Table> {
         self.0.take_if(|(previous, _)| *previous != inputs);

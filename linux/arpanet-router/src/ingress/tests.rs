@@ -90,3 +90,24 @@ async fn builds_tables_only_for_new_inputs_and_restores_removed_ones() {
         assert_eq!(refresh(false).await, [false, true], "{address}");
     }
 }
+
+#[arpanet_live::needs(root)]
+#[tokio::test]
+async fn a_change_of_targets_leaves_the_host_alone() {
+    let host = Namespace::create().unwrap();
+    let files = RouterFiles(tempfile::tempdir().unwrap());
+    let router = launch(&host, &files).await;
+    host.set_sysctl("net.ipv4.ip_forward", "1").unwrap();
+    let apply = async |plan: IngressPlan| {
+        router.set_ingress(&plan).await.unwrap();
+        let ingress = router.ingress.lock().await;
+        let in_router = ingress.table.as_ref().unwrap();
+        assert!(in_router.is_installed(router.namespace()).unwrap());
+        ingress.host.table.clone().unwrap()
+    };
+    let on_host = apply(plan(8080)).await;
+    let mut without_targets = plan(8080);
+    without_targets.ports = [(PublicPort::tcp(8080), PortTargets::default())].into();
+    assert!(Arc::ptr_eq(&apply(without_targets).await, &on_host));
+    assert_ne!(apply(plan(8081)).await, on_host);
+}

@@ -288,7 +288,10 @@ mod tests {
         assert_eq!(json!(*stored), read_json(path));
         for node in stored.nodes.iter().chain(&stored.former) {
             let inventory = records::decode(&node.records);
-            assert_eq!(parse(&records::encode(&inventory)), parse(&node.records));
+            assert_eq!(
+                parse(&records::encode(&inventory, &node.records)),
+                parse(&node.records)
+            );
         }
         stored
     }

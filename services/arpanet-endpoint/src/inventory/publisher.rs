@@ -17,7 +17,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{sleep, timeout};
 
 use super::local::{Changes, LocalInventory};
-use super::records::{self, INDEX_KEY};
+use super::records::{self, Step};
 use super::{Inventories, StoredState};
 use crate::docker::{ApiVersion, ApiVersions, Container, Json, Labels, is_anonymous, labels};
 use crate::error::{Error, Result};
@@ -247,8 +247,11 @@ async fn apply_changes(inventories: &Inventories, queue: &Queue) -> Result<()> {
             let due = local.lock().await.due_for_check(inventories, POLL_INTERVAL);
             let mut changes = queue.take(&local.lock().await.inventory);
             changes.container_ids.extend(due);
-            let duplicates = &inventories.site.cluster.applications().duplicates;
-            changes.paths = (duplicates.iter()).any(|found| found.kind == DuplicateKind::Path);
+            // The applications are costly in a large cluster.
+            let has_paths = !local.lock().await.inventory.paths.is_empty();
+            changes.paths = has_paths
+                && (inventories.site.cluster.applications().duplicates.iter())
+                    .any(|found| found.kind == DuplicateKind::Path);
             if changes != Changes::default() {
                 break changes;
             }
@@ -431,16 +434,15 @@ async fn publish(inventories: &Inventories, local: &mut LocalInventory) -> Resul
     stored.get().apply_to(&mut local.inventory);
     local.inventory.kept_networks = inventories.claims.networks();
     let discovery = inventories.site.cluster.discovery();
-    let records = records::encode(&local.inventory);
+    let records = records::encode(&local.inventory, &local.published);
     let published = &mut local.published;
-    // The index names the other records, so it is published when they have arrived. Records that it no longer names are ignored.
-    for is_index in [false, true] {
+    for step in Step::ALL {
         let changed = Vec::from_iter(records.iter().filter(|(key, value)| {
-            (*key == INDEX_KEY) == is_index && published.get(*key) != Some(value)
+            Step::of(key, value) == step && published.get(*key) != Some(value)
         }));
         let surplus = published
             .keys()
-            .filter(|key| is_index && !records.contains_key(*key));
+            .filter(|key| step == Step::Index && !records.contains_key(*key));
         let surplus = Vec::from_iter(surplus.cloned());
         let keys = changed.iter().map(|(key, _)| *key).chain(&surplus);
         published.extend(keys.map(|key| (key.clone(), String::new())));

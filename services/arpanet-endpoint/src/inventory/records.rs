@@ -18,9 +18,12 @@ use crate::model::{
 };
 
 pub(crate) const PREFIX: &str = "endpoint/";
-pub(super) const INDEX_KEY: &str = "endpoint/index";
+const INDEX_KEY: &str = "endpoint/index";
 const MAX_RECORD_BYTES: usize = 16 * 1024;
 const BUCKETS: u64 = 16;
+const EMPTY_LIST: &str = "[]";
+/// The kinds of items that each deploy adds and removes.
+const VOLATILE_KINDS: [&str; 2] = ["containers", "kept-networks"];
 
 /// JSON texts by their keys.
 pub(super) type Records = BTreeMap<String, String>;
@@ -35,8 +38,32 @@ struct Index {
     keys: BTreeSet<String>,
 }
 
+/// The steps in which a node publishes its changed records. Each begins when the previous one has arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Lists,
+    /// It names the lists. Those that it no longer names are ignored.
+    Index,
+    /// Another list can have the item that replaces the last one, and only counts when the index names it.
+    EmptyLists,
+}
+
+impl Step {
+    pub(super) const ALL: [Self; 3] = [Self::Lists, Self::Index, Self::EmptyLists];
+
+    pub(super) fn of(key: &str, value: &str) -> Self {
+        match (key, value) {
+            (INDEX_KEY, _) => Self::Index,
+            (_, EMPTY_LIST) => Self::EmptyLists,
+            _ => Self::Lists,
+        }
+    }
+}
+
 /// Returns no records before the engine has responded once.
-pub(super) fn encode(inventory: &Inventory) -> Records {
+///
+/// The [`VOLATILE_KINDS`] keep their `earlier` lists even if these become empty, so that most changes leave the index as it is.
+pub(super) fn encode(inventory: &Inventory, earlier: &Records) -> Records {
     let mut records = Records::new();
     let Some(info) = inventory.info.clone() else {
         return records;
@@ -65,6 +92,13 @@ pub(super) fn encode(inventory: &Inventory) -> Records {
     add_lists(&mut records, "kept-networks", networks);
     let settled = inventory.settled.iter().map(|id| (id, id));
     add_lists(&mut records, "settled", settled);
+    for key in earlier.keys() {
+        if VOLATILE_KINDS.contains(&key.split('/').nth(1).unwrap_or_default()) {
+            records
+                .entry(key.clone())
+                .or_insert_with(|| EMPTY_LIST.to_owned());
+        }
+    }
     let keys = records.keys().cloned().collect();
     let index = json!(Index { info, keys }).to_string();
     records.insert(INDEX_KEY.to_owned(), index);
@@ -196,21 +230,32 @@ mod tests {
 
     #[test]
     fn fits_many_volumes_into_few_records() {
-        let records = encode(&inventory(5_000));
+        let records = encode(&inventory(5_000), &Records::new());
         assert!(records.len() < 50, "{}", records.len());
         assert!(records.values().all(|list| list.len() <= MAX_RECORD_BYTES));
         assert_eq!(decode(&records), inventory(5_000));
     }
 
     #[test]
+    fn a_volatile_item_leaves_and_returns_without_a_change_of_the_index() {
+        let mut keeping = inventory(0);
+        keeping.kept_networks.insert("shop_default".to_owned());
+        let with_item = encode(&keeping, &Records::new());
+        let without_item = encode(&inventory(0), &with_item);
+        assert_eq!(without_item[INDEX_KEY], with_item[INDEX_KEY]);
+        assert_eq!(decode(&without_item), inventory(0));
+        assert_eq!(encode(&keeping, &without_item), with_item);
+    }
+
+    #[test]
     fn keeps_the_volumes_of_a_node_whose_records_disappear() {
-        let stored = encode(&inventory(3));
+        let stored = encode(&inventory(3), &Records::new());
         let mut published = stored.clone();
         while let Some((key, _)) = published.pop_last() {
             let merged = merge(&stored, &published).unwrap_or_else(|| stored.clone());
             assert_eq!(decode(&merged), inventory(3), "without {key}");
         }
-        let merged = merge(&stored, &encode(&inventory(0))).unwrap();
+        let merged = merge(&stored, &encode(&inventory(0), &stored)).unwrap();
         assert_eq!(decode(&merged), inventory(0));
     }
 }

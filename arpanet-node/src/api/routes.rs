@@ -20,7 +20,7 @@ const PATCH: Method = Method::PATCH;
 const DELETE: Method = Method::DELETE;
 
 /// Limit for requests to the key-value store, which can have a lower limit for values.
-const MAX_VALUE_BYTES: usize = 1024 * 1024;
+pub(super) const MAX_VALUE_BYTES: usize = 1024 * 1024;
 
 pub(super) fn all() -> Routes<NodeParts> {
     let sections = [

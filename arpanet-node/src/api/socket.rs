@@ -76,7 +76,7 @@ impl Drop for ApiSocket {
 }
 
 /// A response that precedes the body of its request closes the connection. A client that is still sending would lose the response, or its
-/// next request. So a small body of a known length is received first, unless the client waits for the permission to send it.
+/// next request. So a small body of a known length is received first, unless the client waits for `100 Continue`.
 async fn receive_body(request: Request) -> Result<Request, StatusCode> {
     let length = request.body().size_hint().exact();
     let is_small = length.is_some_and(|bytes| bytes <= MAX_VALUE_BYTES as u64);

@@ -261,7 +261,7 @@ impl DriverInner {
         }
     }
 
-    /// Ignores callers that were cancelled. Only an admission can be rejected, and it has one caller.
+    /// Sends a result to all callers that still wait for it. Only an admission can be rejected, and it has one caller.
     fn notify_callers(&mut self, id: OperationId, result: OperationResult) {
         let mut callers = self.pending_operations.remove(&id).unwrap_or_default();
         let last = callers.pop();

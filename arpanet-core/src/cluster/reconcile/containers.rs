@@ -149,7 +149,7 @@ impl NodeInner {
             self.detach_stale_addresses(applied, scope, report).await;
         }
         let removals = Writes::removing([], &scope.stale_claims);
-        // The records of ingress for a container that is still to be applied must not precede its claims.
+        // Ingress can join these removals, unless it could announce a container whose claims are not published yet.
         if removals.is_empty() || !scope.desired.is_empty() {
             self.write(removals, applied, report).await;
         } else {

@@ -40,7 +40,7 @@ impl AppliedState {
 impl NodeInner {
     /// Changes the overlay first, so that a container is ready when other nodes learn of it.
     ///
-    /// Also sends the caller's `writes`, so that other nodes handle them and the records of ingress as one change.
+    /// Also sends the caller's `writes`, so that they can share datagrams with the records of ingress.
     pub(super) async fn reconcile_ingress(
         &self,
         applied: &mut AppliedState,

@@ -157,7 +157,7 @@ impl Outcomes {
 }
 
 impl AppliedState {
-    /// Returns the published records of the kind that a key has.
+    /// Returns the map that tracks a key: that of ingress, or that of the claims.
     fn records_like(&mut self, key: &str) -> &mut BTreeMap<String, Option<Bytes>> {
         match key.starts_with(record::INGRESS_PREFIX) {
             true => &mut self.ingress_records,

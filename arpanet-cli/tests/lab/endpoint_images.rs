@@ -133,6 +133,17 @@ fn engine_images(lab: &TestLab, host: &str) -> String {
     lab.shell(host, &format!("{DOCKER} {list} | sort"))
 }
 
+/// A node removes its unused copies in the background, so the list can also get shorter.
+#[track_caller]
+fn assert_no_new_image(lab: &TestLab, host: &str, before: &str) {
+    let after = engine_images(lab, host);
+    let is_known = |image| before.lines().any(|earlier| earlier == image);
+    assert!(
+        after.lines().all(is_known),
+        "{host} had\n{before}\nand has\n{after}"
+    );
+}
+
 fn copies_only_missing_layers(lab: &TestLab) {
     build_large(lab, "node1", "base");
     let bytes = push(lab, "node2", "base");
@@ -272,7 +283,7 @@ fn leaves_nothing_on_a_full_disk(lab: &TestLab) {
             ],
         );
         lab.run(host, &format!("umount -l {directory}"));
-        assert_eq!(engine_images(lab, host), before);
+        assert_no_new_image(lab, host, &before);
         assert_eq!(docker(lab, host, "ps -aq --filter name=full"), "");
     }
 
@@ -375,5 +386,5 @@ fn survives_the_death_of_a_node(lab: &TestLab) {
         );
     });
     lab.reboot("node3");
-    assert_eq!(engine_images(lab, "node3"), images);
+    assert_no_new_image(lab, "node3", &images);
 }

@@ -92,7 +92,7 @@ impl GossipDiscovery {
     pub fn rejections(&self) -> Result<RejectionCounters> {
         let rejections = self
             .running()
-            .and_then(|running| running.driver.call(|engine, _| engine.rejections()));
+            .and_then(|running| running.driver.read(GossipEngine::rejections));
         rejections.map_err(|error| with_context("read the rejection counters", error))
     }
 
@@ -385,7 +385,7 @@ impl Discovery for GossipDiscovery {
 
     async fn reported_entries(&self) -> Result<Vec<(NodeAddr, RosterEntry)>> {
         let driver = &self.running()?.driver;
-        driver.call(|engine, _| engine.reported_entries())
+        driver.read(GossipEngine::reported_entries)
     }
 
     async fn rotate_key(&self, password_verifier: Option<PasswordVerifier>) -> Result<WriteResult> {

@@ -149,7 +149,11 @@ impl EngineDriver {
             inner.dispatch_events();
             receiver
         };
-        self.shared.wake.notify_one();
+        // The driver's task can run on another thread, and would send the first of several concurrent writes alone.
+        // So the writes are collected until the caller's task has started all of them.
+        let sending = scopeguard::guard((), |()| drop(self.call(GossipEngine::send_open_push)));
+        tokio::task::yield_now().await;
+        drop(sending);
         match ended.await.map_err(|_| stopped_error())? {
             OperationResult::Completed { unacknowledged } => {
                 Ok(WriteResult::unacknowledged_by(unacknowledged))
@@ -160,6 +164,7 @@ impl EngineDriver {
 
     /// Sends all pending datagrams and stops. A second call does nothing.
     pub(crate) async fn flush_and_stop(&self, limit: Duration) {
+        let _ = self.call(GossipEngine::send_open_push);
         self.shared.lock().is_finishing = true;
         self.shared.wake.notify_one();
         let task = self.take_task();
@@ -217,14 +222,13 @@ impl SharedDriver {
         inner.dispatch_events();
     }
 
-    /// Sends the writes since the last call, and runs due timers. Returns the next deadline, and whether the driver continues.
+    /// Returns the next deadline, and whether the driver continues.
     fn run_due_timers(&self) -> (Option<Duration>, bool) {
         let mut inner = self.lock();
         let now = self.now();
         if now >= inner.next_reseed {
             inner.reseed(now);
         }
-        inner.engine.send_open_push(now);
         if inner
             .engine
             .next_deadline()

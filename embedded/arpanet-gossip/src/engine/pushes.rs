@@ -1,10 +1,13 @@
-//! Sends this node's writes in as few datagrams as possible. Each datagram wakes every member, and needs an acknowledgement.
+//! Sends this node's writes in as few messages as possible. Each message wakes every member, and needs an acknowledgement.
 
 use std::time::Duration;
 
 use super::broadcast::BroadcastPayload;
 use super::{GossipEngine, OperationId};
 use crate::wire::{Delta, GossipMessage, SignedRecord, TARGET_MESSAGE_BYTES};
+
+/// The limit for combining writes. A push is repeated as a whole, so a longer one would waste more after the loss of one datagram.
+const MAX_PUSH_BYTES: usize = 4 * TARGET_MESSAGE_BYTES;
 
 /// Consecutive writes that have not been sent yet.
 #[derive(Debug)]
@@ -17,7 +20,7 @@ impl OpenPush {
     fn can_take(&self, next: &Delta) -> bool {
         let records = self.delta.records.iter().chain(&next.records);
         (self.delta.generation, self.delta.to) == (next.generation, next.from)
-            && records.map(SignedRecord::encoded_size).sum::<usize>() <= TARGET_MESSAGE_BYTES
+            && records.map(SignedRecord::encoded_size).sum::<usize>() <= MAX_PUSH_BYTES
     }
 }
 
@@ -92,7 +95,9 @@ mod tests {
         assert_eq!(engine.retract(NOW, "a"), first);
         assert_eq!(finished_operations(&mut engine), []);
 
-        let second = engine.publish(NOW, "c", value(900)).unwrap();
+        let second = engine
+            .publish(NOW, "c", value(MAX_PUSH_BYTES - 100))
+            .unwrap();
         assert_eq!(finished_operations(&mut engine), [first]);
         engine.send_open_push(NOW);
         engine.send_open_push(NOW);

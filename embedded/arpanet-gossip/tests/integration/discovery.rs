@@ -282,3 +282,16 @@ async fn each_concurrent_write_returns_when_the_others_have_it() {
     let writes = futures_util::future::join_all((0..30).map(register));
     with_timeout("the writes", writes).await;
 }
+
+#[tokio::test]
+async fn a_cancelled_write_is_sent_at_once() {
+    let [one, two, _three] = three_nodes().await;
+    let mut changes = one.discovery.watch_records("note").await.unwrap();
+    changes.next().await.unwrap();
+    let mut write = two.discovery.publish("note", "text".into());
+    assert!(futures_util::poll!(&mut write).is_pending());
+    drop(write);
+    // Anti-entropy would take 30 s.
+    let change = tokio::time::timeout(Duration::from_secs(10), changes.next());
+    assert!(matches!(change.await, Ok(Some(Change::Upsert(..)))));
+}

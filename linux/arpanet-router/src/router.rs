@@ -105,14 +105,21 @@ impl Router {
     pub async fn repair(&self) -> Result<bool> {
         let mut state = self.state.lock().await;
         let host = self.host_net.snapshot().await?;
-        let missing = self.missing_changes(&state, &host).await;
+        let result = self.repair_locked(&mut state, &host).await;
+        drop(state);
+        self.observe_for_ingress(&host).await;
+        result
+    }
+
+    async fn repair_locked(&self, state: &mut RoutingState, host: &HostSnapshot) -> Result<bool> {
+        let missing = self.missing_changes(state, host).await;
         let Some(first) = missing.first() else {
-            self.sync_host(&mut state, &host).await?;
+            self.sync_host(state, host).await?;
             return Ok(false);
         };
         tracing::warn!(%first, "part of the node's network configuration was removed by another program; restoring it");
         let mtu = state.mtu;
-        self.reconcile_locked(&mut state, mtu).await?;
+        self.reconcile_locked(state, mtu).await?;
         Ok(true)
     }
 

@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use arpanet_core::ingress::{IngressPlan, IngressPort, PublicPort};
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_netlink::HostSnapshot;
 use arpanet_netlink::nftables::Table;
 use tokio::time::Instant;
 
@@ -87,7 +88,12 @@ impl Router {
         self.apply_ingress(&mut ingress, scope).await
     }
 
-    /// Adapts ingress to the programs of the host. With `verify`, it also adapts to its network, and restores missing parts.
+    /// Notes the links and addresses of the host, for the next [refresh](Self::refresh_ingress).
+    pub(crate) async fn observe_for_ingress(&self, host: &HostSnapshot) {
+        self.ingress.lock().await.host.observe(host);
+    }
+
+    /// Adapts ingress to the programs of the host. With `verify`, it also restores missing parts.
     pub(crate) async fn refresh_ingress(&self, verify: bool) {
         let mut ingress = self.ingress.lock().await;
         // `ingress_problems` reports the error.
@@ -248,7 +254,7 @@ impl Router {
         }
         let mut applied = ingress.host.clone();
         applied.reserved = reserved;
-        if verify || applied.is_new() {
+        if applied.is_new() {
             applied.observe(&self.host_net.snapshot().await?);
         }
         self.set_ingress_rule(true).await?;

@@ -15,13 +15,13 @@ use arpanet_docker::DockerConfig;
 use arpanet_macros::async_impl;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// A publication and its acknowledgement take about 600 bytes per node. With this pause per node, they stay below 10 % of idle gossip.
 const PAUSE_PER_NODE: Duration = Duration::from_secs(5);
-/// Containers that start or end within this time are published together.
-const CONTAINER_DELAY: Duration = Duration::from_secs(1);
+/// The number of containers is published when they have not changed for this time, or else after [`SAMPLE_INTERVAL`]. So a replacement changes nothing.
+const QUIET_TIME: Duration = Duration::from_secs(2);
 /// The engine runs other programs to name its data directory, which would compete with the last steps of the node's start.
 const START_DELAY: Duration = Duration::from_millis(100);
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -74,11 +74,10 @@ async fn report(
     sleep(START_DELAY).await;
     let (mut changes, mut containers) = (cluster.runtime()?.watch().await?, BTreeMap::new());
     let (mut published, mut cpu) = (None::<(Instant, NodeResources)>, CpuTimes::default());
+    while let Some(Some(change)) = changes.try_next() {
+        change.apply_to(&mut containers);
+    }
     loop {
-        while let Some(change) = changes.try_next() {
-            let Some(change) = change else { return Ok(()) };
-            change.apply_to(&mut containers);
-        }
         if let Some(config) = &engine
             && let Ok(Ok(root)) = timeout(ENGINE_TIMEOUT, arpanet_docker::data_root(config)).await
         {
@@ -98,8 +97,12 @@ async fn report(
         {
             published = Some((Instant::now(), current));
         }
-        if timeout(SAMPLE_INTERVAL, changes.ready()).await.is_ok() {
-            sleep(CONTAINER_DELAY).await;
+        let (mut due, mut limit) = (Instant::now() + SAMPLE_INTERVAL, None);
+        while let Ok(change) = timeout_at(due, changes.next()).await {
+            let Some(change) = change else { return Ok(()) };
+            change.apply_to(&mut containers);
+            let limit = *limit.get_or_insert_with(|| Instant::now() + SAMPLE_INTERVAL);
+            due = limit.min(Instant::now() + QUIET_TIME);
         }
     }
 }

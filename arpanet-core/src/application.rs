@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 use crate::NodeAddr;
 use crate::relocation::{FailoverObstacle, ProtectedContainer};
 
+/// The prefix of the records in which each cluster endpoint describes its engine. The cluster logic does not read them.
+pub const INVENTORY_PREFIX: &str = "endpoint/";
+
 /// The applications of all nodes. A node that is unreachable counts with its last known containers and data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -84,8 +84,10 @@ impl Cluster {
         let mut reconciled = self.node.reconcile_count.subscribe();
         let applied = async {
             while self.claims_of(node, name).is_empty() && reconciled.changed().await.is_ok() {}
-            self.node.reconcile().await;
-            self.node.wake_reconciler.notify_one();
+            let report = self.node.reconcile().await;
+            if !report.is_ok() || report.needs_retry {
+                self.node.wake_reconciler.notify_one();
+            }
             // A node that has just started keeps the redirects of its previous process for a moment.
             while self.node.lacks_redirects().await && reconciled.changed().await.is_ok() {}
         };

@@ -47,9 +47,6 @@ pub(super) const INGRESS_PREFIX: &str = "ingress/";
 /// Key of the public ports that a host does not forward.
 pub(super) const INGRESS_PROBLEMS_KEY: &str = "ingress-problems";
 
-/// Prefix of the inventories of the cluster endpoint, which the cluster logic does not read.
-pub(super) const ENDPOINT_PREFIX: &str = "endpoint/";
-
 /// The limit of a record's value.
 pub(super) const MAX_VALUE_BYTES: usize = 16 * 1024;
 

@@ -22,7 +22,7 @@ pub(super) fn home_ports(spec: &ContainerSpec) -> Option<HomePorts> {
     spec.labels.get(label::PUBLISHED)?.parse().ok()
 }
 
-pub(super) fn has_public_ports(spec: &ContainerSpec) -> bool {
+pub(crate) fn has_public_ports(spec: &ContainerSpec) -> bool {
     !spec.ingress.is_empty() || home_ports(spec).is_some()
 }
 
@@ -46,9 +46,9 @@ impl NodeView {
         node: NodeAddr,
         is_attached: impl Fn(&ContainerName, AppAddr) -> bool,
     ) -> LocalRecords {
-        let containers = self.containers.values();
+        let containers = self.containers.with_public_ports();
         let mut containers: Vec<&Container> = containers
-            .filter(|it| has_public_ports(&it.spec) && it.state == ContainerState::Running)
+            .filter(|it| it.state == ContainerState::Running)
             .filter(|it| !self.is_hidden(node, &it.name))
             .collect();
         // A container without a stored time comes after those that have one.

@@ -8,6 +8,7 @@ mod published;
 mod records;
 mod table;
 
+pub(super) use self::local::has_public_ports;
 use self::published::{EnginePorts, PublishedTable};
 pub(super) use self::records::IngressRecords;
 use self::table::PortTable;
@@ -140,7 +141,7 @@ impl NodeInner {
 
     /// Describes why a running container does not receive all connections to its public ports.
     pub(super) fn ingress_problems(&self, container: &Container) -> Vec<String> {
-        if !local::has_public_ports(&container.spec) || container.state != ContainerState::Running {
+        if !has_public_ports(&container.spec) || container.state != ContainerState::Running {
             return Vec::new();
         }
         let published = local::home_ports(&container.spec);

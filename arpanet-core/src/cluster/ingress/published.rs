@@ -105,7 +105,7 @@ impl NodeView {
     /// Returns the ports that the engine binds for this node's containers, also for those that are stopped.
     pub(super) fn engine_ports(&self) -> Option<EnginePorts> {
         let mut ports = EnginePorts::new();
-        for Container { spec, name, .. } in self.containers.values() {
+        for Container { spec, name, .. } in self.containers.with_public_ports() {
             let bound = home_ports(spec).into_iter().flat_map(|it| it.bound);
             ports.extend(bound.map(|port| (port, service_name(spec, name))));
         }

@@ -22,6 +22,6 @@ pub(super) use self::fixed_addresses::{FIXED_PREFIX, FixedAddresses};
 pub(super) use self::local_claims::{ClaimState, LOGICAL_TIME_LABEL};
 pub(super) use self::overrides::{ADDRESSES_LABEL, AddressOverrides, effective_addresses};
 pub use self::preferences::AddressPreference;
-pub(super) use self::reservations::is_reservation;
+pub(super) use self::reservations::{is_reservation, reservation_key};
 pub(super) use self::restarts::Restarts;
 pub(super) use self::subnets::SubnetStock;

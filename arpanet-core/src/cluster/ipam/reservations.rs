@@ -25,6 +25,11 @@ pub(crate) fn is_reservation(node: NodeAddr, claim: &Claim) -> bool {
     claim.node == node && claim.container.as_str() == RESERVATION_NAME
 }
 
+/// Returns the key of the record that reserves an address.
+pub(crate) fn reservation_key(ip: Ipv4Addr) -> String {
+    format!("{}{ip}/{RESERVATION_NAME}", record::CLAIM_PREFIX)
+}
+
 impl NodeView {
     /// Restores the reservations of an earlier process from this node's records.
     pub(crate) fn adopt_reservations(&mut self, local_node: NodeAddr) {

@@ -7,11 +7,13 @@ use super::desired_state::DesiredContainer;
 use super::scope::ReconcileScope;
 use super::writes::{Replacement, Subject, Writes};
 use super::{AppliedState, ReconcileReport};
+use crate::cluster::ipam::reservation_key;
 use crate::cluster::privileges::is_privileged;
 use crate::cluster::{ClusterEvent, NodeInner};
+use crate::discovery::Health;
 use crate::overlay::{AttachAddr, Attachment};
 use crate::runtime::ContainerState;
-use crate::{Claim, ContainerName, Result};
+use crate::{Claim, ContainerName, InstanceId, Result};
 
 impl NodeInner {
     pub(crate) async fn reconcile_containers(
@@ -72,12 +74,11 @@ impl NodeInner {
             self.add_claim(&mut additions, applied, report, claim, subject);
         }
         // Another node can have claimed a new address first, and all nodes need its route before DNS returns it.
-        let has_new_address = !scope.desired.iter().all(|it| applied.is_attached(it));
-        if has_new_address {
+        if !scope.desired.iter().all(|it| applied.may_attach(it)) {
             self.write(take(&mut additions), applied, report).await;
         }
         for container in &scope.desired {
-            if applied.is_attached(container) || applied.has_published_claims(container) {
+            if applied.may_attach(container) {
                 let result = self
                     .apply_container(applied, container, &mut additions)
                     .await;
@@ -102,7 +103,7 @@ impl NodeInner {
     async fn apply_registrations(
         &self,
         applied: &mut AppliedState,
-        ids: BTreeSet<crate::InstanceId>,
+        ids: BTreeSet<InstanceId>,
         report: &mut ReconcileReport,
     ) {
         let mut writes = Writes::default();
@@ -130,7 +131,7 @@ impl NodeInner {
 
     /// Releases everything that no container needs any more.
     ///
-    /// Instances are deregistered first, so that clients stop using them. Then the address is detached, and its claim
+    /// Passing instances are deregistered first, so that clients stop using them. Then the address is detached, and its claim
     /// removed. While the containers are unknown, only claims without an attachment or a reservation are removed.
     async fn release_stale(
         &self,
@@ -139,16 +140,14 @@ impl NodeInner {
         containers_known: bool,
         report: &mut ReconcileReport,
     ) {
-        if containers_known {
-            self.write(
-                Writes::removing(&scope.stale_instances, []),
-                applied,
-                report,
-            )
+        let stale = scope.stale_instances.iter().filter(|_| containers_known);
+        let (passing, others): (Vec<_>, Vec<_>) = stale.partition(|id| applied.may_be_passing(id));
+        self.write(Writes::removing(passing, []), applied, report)
             .await;
+        if containers_known {
             self.detach_stale_addresses(applied, scope, report).await;
         }
-        let removals = Writes::removing([], &scope.stale_claims);
+        let removals = Writes::removing(others, &scope.stale_claims);
         // Ingress can join these removals, unless it could announce a container whose claims are not published yet.
         if removals.is_empty() || !scope.desired.is_empty() {
             self.write(removals, applied, report).await;
@@ -355,7 +354,17 @@ impl AppliedState {
         })
     }
 
-    fn has_published_claims(&self, container: &DesiredContainer) -> bool {
-        (container.claims.keys()).all(|key| matches!(self.claims.get(key), Some(Some(_))))
+    /// Whether all nodes know the addresses of a container, by its claims or by the reservations from which it got them.
+    fn may_attach(&self, container: &DesiredContainer) -> bool {
+        let is_published = |key: &String| matches!(self.claims.get(key), Some(Some(_)));
+        self.is_attached(container)
+            || (container.claims.iter()).all(|(key, claim)| {
+                is_published(key) || is_published(&reservation_key(claim.addr.ip()))
+            })
+    }
+
+    fn may_be_passing(&self, id: &InstanceId) -> bool {
+        let registered = self.instances.get(id).and_then(Option::as_ref);
+        registered.is_none_or(|instance| instance.health == Health::Passing)
     }
 }

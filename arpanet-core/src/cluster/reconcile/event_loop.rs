@@ -7,10 +7,11 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::admission::ClusterKeys;
-use crate::cluster::{ClusterEvent, NodeInner, record};
+use crate::application::INVENTORY_PREFIX;
+use crate::cluster::{ClusterEvent, NodeInner};
 use crate::discovery::{Member, Record, RecordKey};
 use crate::runtime::{Container, Runtime};
 use crate::task::spawn_boxed;
@@ -25,6 +26,12 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A starting engine may depend on a subsystem of this node, so startup must continue without the list. A running engine
 /// answers within milliseconds.
 const FIRST_LIST_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Time for which the first renaming of a handover waits for the second one.
+///
+/// Each renaming replaces all records of a container, on all nodes. Both together need half as many messages, and leave no moment
+/// in which no container has the name.
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The problems of the last reconciliation.
 #[derive(Default)]
@@ -164,8 +171,7 @@ impl NodeInner {
 
     /// Starts the reconciler task. When this returns, the first reconciliation has finished.
     pub(crate) async fn spawn_reconciler(self: &Arc<Self>) -> Result<AbortHandle> {
-        let is_of_endpoint =
-            |(_, key): &(NodeAddr, RecordKey)| key.starts_with(record::ENDPOINT_PREFIX);
+        let is_of_endpoint = |(_, key): &(NodeAddr, RecordKey)| key.starts_with(INVENTORY_PREFIX);
         let mut sources = WatchedSources {
             members: self.discovery.watch_members().await?,
             records: match self.discovery.capabilities().records {
@@ -291,6 +297,15 @@ async fn run_reconciler(
         }
         if !sources.apply_pending(&node) {
             return;
+        }
+        let deadline = Instant::now() + HANDOVER_TIMEOUT;
+        while node.view().containers.is_in_handover()
+            && let ContainerSource::Connected(containers) = &sources.containers
+            && timeout_at(deadline, containers.ready()).await.is_ok()
+        {
+            if !sources.apply_pending(&node) {
+                return;
+            }
         }
         needs_retry = node.reconcile_and_report(&mut reported).await;
         node.containers_synced.send_if_modified(|synced| {

@@ -179,6 +179,38 @@ async fn a_distant_host_delays_a_deploy_by_at_most_40_round_trips() {
     assert!(round_trips <= 40.0, "{round_trips} {times:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn other_nodes_get_both_renamings_of_a_handover_together() {
+    let cluster = SimulatedCluster::with_hosts(2).await;
+    let service = Service::stateless("web", 2).on(0);
+    cluster.docker(0).up(&[service]).await.unwrap();
+    wait(1).await;
+    let rename = async |earlier: &str, name: &str| {
+        let (engine, action) = (cluster.engine(0), format!("rename?name={name}"));
+        engine.act(&action, earlier).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    };
+    let address = |name: &str| {
+        let (owner, name) = (cluster.hosts[0].address, name.parse().unwrap());
+        let claims = cluster.node(1).claims_of(owner, &name);
+        claims.first().map(|claim| claim.addr)
+    };
+    let [first, second] = ["shop-web-1", "shop-web-2"].map(|name| address(name).unwrap());
+
+    rename("shop-web-2", "shop-web-1.next-00000002").await;
+    rename("shop-web-1", "shop-web-1.old-00000001").await;
+    assert_eq!(address("shop-web-1"), Some(first));
+    rename("shop-web-1.next-00000002", "shop-web-1").await;
+    assert_eq!(address("shop-web-1"), Some(second));
+    assert_eq!(address("shop-web-1.old-00000001"), Some(first));
+
+    // The second renaming can fail.
+    rename("shop-web-1.old-00000001", "shop-web-1.next-00000001").await;
+    rename("shop-web-1", "shop-web-1.old-00000002").await;
+    tokio::time::sleep(Duration::from_millis(250)).await;
+    assert_eq!(address("shop-web-1.old-00000002"), Some(second));
+}
+
 /// Prints the requests to engines, the size of their responses, and that of the records which each node receives.
 #[expect(
     clippy::print_stdout,

@@ -239,9 +239,11 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
                 false => status_of(&nodes, &container),
             };
             // Compose then requests the start of the original, which repeats what has failed for its copies.
-            let has_gaps =
-                |(_, known): (_, &ContainerSummary)| known.is_running && !known.gaps().is_empty();
-            if viewer == Viewer::Compose && nodes.container(container.id()).is_some_and(has_gaps) {
+            let has_gaps = |(_, known): (_, &ContainerSummary)| !known.gaps().is_empty();
+            if viewer == Viewer::Compose
+                && container.is_running()
+                && nodes.container(container.id()).is_some_and(has_gaps)
+            {
                 container.json["State"] = "created".into();
             }
             container.json["Status"] = format!("{status} on {}", engine.name).into();

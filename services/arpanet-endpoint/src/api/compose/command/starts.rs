@@ -50,6 +50,8 @@ pub(in crate::api) async fn start(
     let step = command.begin_step().await?;
     if all_labels.is_set(labels::HOOK) {
         let started = live.start(&former, parameters).await;
+        let key = started.is_ok().then(|| container.key().to_owned());
+        command.journal.lock().started.extend(key);
         command.follow_hook(engine, container.id(), started.clone().err());
         return started;
     }

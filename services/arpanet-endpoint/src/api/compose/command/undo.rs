@@ -6,13 +6,14 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::AppAddr;
+use arpanet_core::application::ServingState;
 use futures_util::future::join_all;
 
 use super::Command;
 use super::journal::{Journal, Part, Stopped, is_broken};
 use crate::docker::{Container, Status, labels};
 use crate::error::{Fault, Optional, Result};
-use crate::model::{AnyContainer, Place, addresses, temporary_name};
+use crate::model::{AnyContainer, ContainerSummary, Place, addresses, temporary_name};
 use crate::services::aside::{Reinstate, Rejoin, SetAside};
 use crate::services::start::Inspected;
 use crate::transport::{Engine, Nodes, Parameters, RemovalOptions};
@@ -121,9 +122,13 @@ fn has_running_job(journal: &Journal, nodes: &Nodes) -> bool {
             .filter(|own| own.awaits_completion)
             .map(|own| own.service),
     );
+    // An inventory gets a start only with its event, which can be later than the failure of another start.
+    let is_starting = |known: &ContainerSummary| {
+        known.state() == ServingState::Created && journal.started.contains(known.key())
+    };
     nodes
         .containers()
-        .filter(|known| known.is_running)
+        .filter(|known| known.is_running || is_starting(known))
         .any(|known| {
             let own = known.labels();
             own.get(labels::PROJECT) == project

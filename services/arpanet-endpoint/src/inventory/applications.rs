@@ -11,7 +11,7 @@ use arpanet_core::application::{
 use arpanet_core::relocation::{FailoverObstacle, ProtectedContainer};
 use arpanet_core::{Cluster, NodeAddr};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::outlook::Outlook;
 use super::snapshot::{ContainerSet, Presence, Snapshot, Source};
@@ -74,11 +74,12 @@ pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<
             .count()
             .try_into()
             .unwrap_or(u32::MAX);
-        sleep(PAUSE_PER_CONTAINER * count).await;
-
+        let earliest = Instant::now() + PAUSE_PER_CONTAINER * count;
         while timeout(RECHECK_INTERVAL, changes.changed()).await.is_err()
             && circumstances() == earlier
         {}
+        sleep_until(earliest).await;
+        changes.mark_unchanged();
     }
 }
 

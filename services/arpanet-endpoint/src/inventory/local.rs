@@ -240,6 +240,7 @@ impl LocalInventory {
                 listed,
                 inspected: inspected.as_ref(),
                 health: name.parse().ok().and_then(|name| health.get(&name)),
+                is_marked_ready: inventories.site.cluster.is_marked_ready(id),
                 stopped_at: self.stops.get(id).copied(),
                 is_dismissed: changes.are_dismissed,
                 is_overdue: now - since >= START_TIMEOUT,

@@ -32,7 +32,7 @@ use arpanet_core::blocking::PersistedValue;
 use arpanet_core::cluster::CallTransport;
 use arpanet_core::roster::NodePublicKey;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use self::crashes::Crashes;
 use self::engine_health::EngineHealth;
@@ -107,6 +107,10 @@ pub(crate) struct Touched {
 pub(crate) struct Inventories {
     pub(crate) site: Arc<Site>,
     pub(crate) claims: Claims,
+    /// Reports the changes of the site's nodes, except [those](node_files::is_urgent) that concern only containers without data on other nodes.
+    ///
+    /// Each deploy in the cluster causes dozens of these, and a task that waits for nothing else must not run for each.
+    pub(crate) major_changes: watch::Sender<()>,
     /// Wakes the task that maintains the spares, after a new claim for one, or the removal of its container.
     pub(crate) spares_changed: Notify,
     /// The containers of this node that the engine has reported as changed, and that the duty which needs this has not taken yet.
@@ -158,6 +162,7 @@ impl Inventories {
         let now = now.as_millis().try_into().unwrap_or_default();
         let inventories = Arc::new(Self {
             claims: Claims::open(directory).await?,
+            major_changes: watch::Sender::default(),
             spares_changed: Notify::new(),
             joined: inventory.info.as_ref().map_or(now, |info| info.joined),
             local: LocalInventory::new(inventory).into(),

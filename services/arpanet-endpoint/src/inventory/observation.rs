@@ -41,6 +41,8 @@ pub(super) struct Observation<'a> {
     /// `None` unless it [needs one](needs_inspection).
     pub(super) inspected: Option<&'a Container>,
     pub(super) health: Option<&'a ContainerHealth>,
+    /// Whether a deploy has found it ready. After a renaming, `health` is that of another container for a moment.
+    pub(super) is_marked_ready: bool,
     /// The time of the last command that has stopped it, in nanoseconds since 1970.
     pub(super) stopped_at: Option<i64>,
     /// Whether a client has just stopped it, although it was not running. Engines send no event for that.
@@ -78,7 +80,7 @@ impl Observation<'_> {
             image: listed.image_name().to_owned(),
             created,
             is_running: listed.is_running(),
-            labels: summary_labels(listed.labels()),
+            labels: summary_labels(listed.labels()).into(),
             details: Some(Details {
                 condition: self.condition(),
                 finished: self.finished(),
@@ -130,7 +132,7 @@ impl Observation<'_> {
 
     fn condition_in_list(&self) -> Condition {
         let fails_check = matches!(self.health, Some(ContainerHealth::Failing { .. }));
-        let has_passed = matches!(self.health, Some(ContainerHealth::Passing));
+        let has_passed = self.is_marked_ready || self.health == Some(&ContainerHealth::Passing);
         match Defect::of(self.listed, fails_check) {
             _ if !self.listed.is_running() => Condition::new(ServingState::Stopped),
             Some(defect) => defect.condition(),

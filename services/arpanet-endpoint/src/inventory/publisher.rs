@@ -436,10 +436,13 @@ async fn publish(inventories: &Inventories, local: &mut LocalInventory) -> Resul
     let discovery = inventories.site.cluster.discovery();
     let records = records::encode(&local.inventory, &local.published);
     let published = &mut local.published;
-    for step in Step::ALL {
-        let changed = Vec::from_iter(records.iter().filter(|(key, value)| {
-            Step::of(key, value) == step && published.get(*key) != Some(value)
+    let mut changes =
+        Vec::from_iter(records.iter().filter_map(|(key, value)| {
+            Some((Step::of(key, published.get(key), value)?, key, value))
         }));
+    for step in Step::ALL {
+        let changed = changes.extract_if(.., |(own, ..)| *own == step);
+        let changed = Vec::from_iter(changed.map(|(_, key, value)| (key, value)));
         let surplus = published
             .keys()
             .filter(|key| step == Step::Index && !records.contains_key(*key));

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::NodeAddr;
-use arpanet_core::application::StuckRemoval;
+use arpanet_core::application::{INVENTORY_PREFIX, StuckRemoval};
 use arpanet_core::discovery::{Record, RecordKey};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -17,7 +17,6 @@ use crate::model::{
     stable_hash,
 };
 
-pub(crate) const PREFIX: &str = "endpoint/";
 const INDEX_KEY: &str = "endpoint/index";
 const MAX_RECORD_BYTES: usize = 16 * 1024;
 const BUCKETS: u64 = 16;
@@ -27,6 +26,9 @@ const VOLATILE_KINDS: [&str; 2] = ["containers", "kept-networks"];
 
 /// JSON texts by their keys.
 pub(super) type Records = BTreeMap<String, String>;
+
+/// The parsed lists of containers, by their keys. A deploy changes few of them at a time.
+pub(super) type ContainerLists = BTreeMap<String, Vec<ContainerSummary>>;
 
 /// The record that names the other records of a node.
 ///
@@ -44,18 +46,22 @@ pub(super) enum Step {
     Lists,
     /// It names the lists. Those that it no longer names are ignored.
     Index,
-    /// Another list can have the item that replaces the last one, and only counts when the index names it.
-    EmptyLists,
+    /// Another list can have the item that replaces a removed one, and only counts when the index names it.
+    ShorterLists,
 }
 
 impl Step {
-    pub(super) const ALL: [Self; 3] = [Self::Lists, Self::Index, Self::EmptyLists];
+    pub(super) const ALL: [Self; 3] = [Self::Lists, Self::Index, Self::ShorterLists];
 
-    pub(super) fn of(key: &str, value: &str) -> Self {
-        match (key, value) {
-            (INDEX_KEY, _) => Self::Index,
-            (_, EMPTY_LIST) => Self::EmptyLists,
-            _ => Self::Lists,
+    /// Returns `None` for a record that has not changed.
+    pub(super) fn of(key: &str, earlier: Option<&String>, value: &str) -> Option<Self> {
+        let earlier = earlier.map_or("", String::as_str);
+        let length = |list| parse::<IgnoredAny>(list).len();
+        match key {
+            _ if value == earlier => None,
+            INDEX_KEY => Some(Self::Index),
+            _ if length(value) < length(earlier).max(1) => Some(Self::ShorterLists),
+            _ => Some(Self::Lists),
         }
     }
 }
@@ -113,7 +119,7 @@ fn add_lists<'a>(
     for (name, item) in items {
         let (item, bucket) = (json!(item).to_string(), stable_hash(name) % BUCKETS);
         for part in 0_u32.. {
-            let list = records.entry(format!("{PREFIX}{kind}/{bucket}/{part}"));
+            let list = records.entry(format!("{INVENTORY_PREFIX}{kind}/{bucket}/{part}"));
             let list = list.or_default();
             if list.is_empty() || list.len() + item.len() < MAX_RECORD_BYTES {
                 let separator = if list.pop().is_some() { ',' } else { '[' };
@@ -126,23 +132,25 @@ fn add_lists<'a>(
 
 /// Returns the records that a node's published index names, or `None` while the index is missing. A
 /// record that has not arrived yet is taken from `stored`.
-pub(super) fn merge(stored: &Records, published: &Records) -> Option<Records> {
-    let index: Index = serde_json::from_str(published.get(INDEX_KEY)?).ok()?;
+fn merge<'a>(stored: &'a Records, published: impl Fn(&str) -> Option<&'a str>) -> Option<Records> {
+    let index: Index = serde_json::from_str(published(INDEX_KEY)?).ok()?;
     let keys = index.keys.into_iter().chain([INDEX_KEY.to_owned()]);
     let records = keys.filter_map(|key| {
-        let value = published.get(&key).or_else(|| stored.get(&key))?;
-        Some((key, value.clone()))
+        let value = published(&key).or_else(|| Some(stored.get(&key)?))?;
+        Some((key, value.to_owned()))
     });
     Some(records.collect())
 }
 
-/// Selects the records of one node.
-pub(super) fn of_node(node: NodeAddr, all: &BTreeMap<(NodeAddr, RecordKey), Record>) -> Records {
-    let text = |record: &Record| String::from_utf8_lossy(&record.value).into();
-    all.range((node, String::new())..)
-        .take_while(|((publisher, _), _)| *publisher == node)
-        .map(|((_, key), record)| (key.clone(), text(record)))
-        .collect()
+/// Selects the records of one node, and [merges](merge) them with the `stored` ones.
+pub(super) fn of_node(
+    node: NodeAddr,
+    all: &BTreeMap<(NodeAddr, RecordKey), Record>,
+    stored: &Records,
+) -> Option<Records> {
+    merge(stored, |key| {
+        str::from_utf8(&all.get(&(node, key.to_owned()))?.value).ok()
+    })
 }
 
 /// Returns the inventory that a node has published, without stored records.
@@ -150,15 +158,24 @@ pub(crate) fn published_by(
     node: NodeAddr,
     all: &BTreeMap<(NodeAddr, RecordKey), Record>,
 ) -> Inventory {
-    decode(&merge(&Records::new(), &of_node(node, all)).unwrap_or_default())
+    decode(&of_node(node, all, &Records::new()).unwrap_or_default())
 }
 
 /// Builds an inventory from its records, and ignores invalid records.
 pub(super) fn decode(records: &Records) -> Inventory {
+    decode_with(records, &mut ContainerLists::new())
+}
+
+/// Same as [`decode`], but skips the lists that are `parsed` already, and adds the others. The caller removes those that have changed.
+pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inventory {
     let index = records.get(INDEX_KEY);
     let index = index.and_then(|index| serde_json::from_str::<Index>(index).ok());
-    let containers = items::<ContainerSummary>(records, "containers");
-    let containers = containers.chain(items(records, "other-containers"));
+    for (key, list) in lists(records, "containers").chain(lists(records, "other-containers")) {
+        if !parsed.contains_key(key) {
+            parsed.insert(key.clone(), parse(list));
+        }
+    }
+    let containers = parsed.values().flatten().cloned();
     let paths = items::<UsedPath>(records, "paths");
     let volumes = items::<VolumeSummary>(records, "volumes");
     let stuck_removals = items::<StuckRemoval>(records, "stuck-removals");
@@ -184,11 +201,16 @@ fn by_key<T>(items: impl Iterator<Item = T>, key: fn(&T) -> &String) -> BTreeMap
 }
 
 fn items<T: DeserializeOwned>(records: &Records, kind: &str) -> impl Iterator<Item = T> {
-    let prefix = format!("{PREFIX}{kind}/");
-    let lists = records
-        .iter()
-        .filter(move |(key, _)| key.starts_with(&prefix));
-    lists.flat_map(|(_, list)| serde_json::from_str::<Vec<T>>(list).unwrap_or_default())
+    lists(records, kind).flat_map(|(_, list)| parse(list))
+}
+
+fn lists<'a>(records: &'a Records, kind: &str) -> impl Iterator<Item = (&'a String, &'a String)> {
+    let prefix = format!("{INVENTORY_PREFIX}{kind}/");
+    (records.range(prefix.clone()..)).take_while(move |(key, _)| key.starts_with(&prefix))
+}
+
+fn parse<T: DeserializeOwned>(list: &str) -> Vec<T> {
+    serde_json::from_str(list).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -248,14 +270,28 @@ mod tests {
     }
 
     #[test]
+    fn a_list_loses_an_item_only_after_the_others_have_got_theirs() {
+        let step = |earlier: &str, value| Step::of("list", Some(&earlier.to_owned()), value);
+        assert_eq!(step("[1]", "[1]"), None);
+        assert_eq!(step("[1]", "[1,2]"), Some(Step::Lists));
+        assert_eq!(step("[100]", "[1]"), Some(Step::Lists));
+        assert_eq!(step("[1,2]", "[1]"), Some(Step::ShorterLists));
+        // After a failed write, the earlier value is unknown.
+        assert_eq!(step("", "[1]"), Some(Step::Lists));
+        assert_eq!(step("", "[]"), Some(Step::ShorterLists));
+    }
+
+    #[test]
     fn keeps_the_volumes_of_a_node_whose_records_disappear() {
         let stored = encode(&inventory(3), &Records::new());
         let mut published = stored.clone();
         while let Some((key, _)) = published.pop_last() {
-            let merged = merge(&stored, &published).unwrap_or_else(|| stored.clone());
+            let merged = merge(&stored, |key| Some(published.get(key)?));
+            let merged = merged.unwrap_or_else(|| stored.clone());
             assert_eq!(decode(&merged), inventory(3), "without {key}");
         }
-        let merged = merge(&stored, &encode(&inventory(0), &stored)).unwrap();
+        let published = encode(&inventory(0), &stored);
+        let merged = merge(&stored, |key| Some(published.get(key)?)).unwrap();
         assert_eq!(decode(&merged), inventory(0));
     }
 }

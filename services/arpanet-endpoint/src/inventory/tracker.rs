@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::application::INVENTORY_PREFIX;
 use arpanet_core::cluster::CallTransport;
 use arpanet_core::discovery::{Member, MemberState, Record, RecordKey};
 use arpanet_core::roster::NodePublicKey;
@@ -12,7 +13,7 @@ use arpanet_core::{Cluster, NodeAddr, Result};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::node_files::{self, NodeFiles};
-use super::records::{self, PREFIX, Records};
+use super::records::{self, ContainerLists, Records};
 use super::{Inventories, StoredNode, vanished};
 use crate::model::Inventory;
 use crate::transport::{Engine, Node, Nodes, Route};
@@ -29,6 +30,10 @@ pub(super) struct Tracker {
     seen: BTreeMap<NodeAddr, SeenNode>,
     former: BTreeMap<NodeAddr, SeenNode>,
     files: NodeFiles,
+    /// Whether `endpoint.json` has the inventory of this node, and the former ones.
+    is_own_stored: bool,
+    /// See [`Inventories::major_changes`].
+    has_major_change: bool,
 }
 
 /// The members, and the records with their inventories, as discovery has last reported them.
@@ -46,7 +51,7 @@ impl Discovered {
     /// Returns when the first [`update`](Self::update) has the current state.
     pub(super) async fn watch(cluster: &Cluster) -> Result<Self> {
         let member_changes = cluster.discovery().watch_members().await?;
-        let record_changes = cluster.discovery().watch_records(PREFIX).await?;
+        let record_changes = cluster.discovery().watch_records(INVENTORY_PREFIX).await?;
         tokio::join!(member_changes.ready(), record_changes.ready());
         Ok(Self {
             member_changes,
@@ -93,12 +98,22 @@ impl Discovered {
 struct SeenNode {
     stored: StoredNode,
     inventory: Arc<Inventory>,
+    lists: ContainerLists,
 }
 
 impl SeenNode {
-    fn new(stored: StoredNode) -> Self {
-        let inventory = Arc::new(records::decode(&stored.records));
-        Self { stored, inventory }
+    /// Takes the unchanged lists from an `earlier` version.
+    fn new(stored: StoredNode, earlier: Option<&mut Self>) -> Self {
+        let mut lists = ContainerLists::new();
+        if let Some(earlier) = earlier {
+            lists = std::mem::take(&mut earlier.lists);
+            lists.retain(|key, _| stored.records.get(key) == earlier.stored.records.get(key));
+        }
+        Self {
+            inventory: Arc::new(records::decode_with(&stored.records, &mut lists)),
+            stored,
+            lists,
+        }
     }
 }
 
@@ -116,12 +131,14 @@ impl Tracker {
         {
             files.note_change(node.address, true);
         }
-        let decode = |node: &StoredNode| (node.address, SeenNode::new(node.clone()));
+        let decode = |node: &StoredNode| (node.address, SeenNode::new(node.clone(), None));
         let mut tracker = Self {
             discovered: Discovered::watch(&site.cluster).await?,
             seen: in_files.iter().chain(&stored.nodes).map(decode).collect(),
             former: stored.former.iter().map(decode).collect(),
             files,
+            is_own_stored: false,
+            has_major_change: false,
             inventories,
             peers,
         };
@@ -145,7 +162,10 @@ impl Tracker {
 
     /// A file is replaced only after `endpoint.json` has its content as a former inventory, if it needs that.
     async fn store(&mut self) -> Result<()> {
-        let mut result = self.store_own().await;
+        let mut result = match self.is_own_stored {
+            true => Ok(()),
+            false => self.store_own().await,
+        };
         let due = self.files.due();
         for node in &due {
             let content = self.seen.get(node).map(|seen| seen.stored.clone());
@@ -158,7 +178,7 @@ impl Tracker {
         }
     }
 
-    async fn store_own(&self) -> Result<()> {
+    async fn store_own(&mut self) -> Result<()> {
         let local = self.inventories.site.local.node;
         let former = self
             .former
@@ -173,7 +193,9 @@ impl Tracker {
             state.nodes.extend(own);
             state.former = former;
         });
-        change.await
+        let result = change.await;
+        self.is_own_stored = result.is_ok();
+        result
     }
 
     /// Applies all changes, and returns whether a node is away. Returns `None` after discovery has stopped.
@@ -223,13 +245,20 @@ impl Tracker {
                 inventory,
                 engine,
             };
+            let is_same =
+                |old: &Node| old.name == node.name && old.engine.is_some() == node.engine.is_some();
+            self.has_major_change |= !earlier.get(address).is_some_and(is_same);
             nodes.by_address.insert(address, node);
         }
+        self.has_major_change |= nodes.by_address.len() != earlier.by_address.len();
         let nodes = Arc::new(nodes);
         let former = self.former.iter();
         let former = former.map(|(address, node)| (*address, Arc::clone(&node.inventory)));
         *self.inventories.former.lock() = former.collect();
         site.nodes.send_replace(Arc::clone(&nodes));
+        if std::mem::take(&mut self.has_major_change) || is_node_away {
+            self.inventories.major_changes.send_replace(());
+        }
         for engine in earlier.engines() {
             if nodes.engine(engine.node).is_none() && engine.node != site.local.node {
                 engine.down.cancel();
@@ -263,8 +292,11 @@ impl Tracker {
     }
 
     fn note_change(&mut self, node: NodeAddr, is_urgent: bool) {
-        if node != self.inventories.site.local.node {
-            self.files.note_change(node, is_urgent);
+        let is_local = node == self.inventories.site.local.node;
+        self.has_major_change |= is_urgent || is_local;
+        match is_local {
+            true => self.is_own_stored = false,
+            false => self.files.note_change(node, is_urgent),
         }
     }
 
@@ -274,18 +306,22 @@ impl Tracker {
         key: Option<NodePublicKey>,
         is_up: bool,
     ) -> Option<Arc<Inventory>> {
-        let published = records::of_node(address, &self.discovered.records);
         let mut seen = self.seen.remove(&address);
         if let Some(earlier) = seen.take_if(|node| key.is_some() && node.stored.key != key) {
             self.note_change(address, true);
             self.retire(earlier);
         }
-        let stored = seen.as_ref().map(|node| node.stored.records.clone());
-        let merged = records::merge(stored.as_ref().unwrap_or(&Records::new()), &published);
-        let records = merged.or(stored).or_else(|| is_up.then(Records::new))?;
+        let (stored, none) = (
+            seen.as_ref().map(|node| &node.stored.records),
+            Records::new(),
+        );
+        let merged = records::of_node(address, &self.discovered.records, stored.unwrap_or(&none));
+        let records = merged
+            .or_else(|| stored.cloned())
+            .or(is_up.then_some(none))?;
         let unchanged = seen.take_if(|node| node.stored.records == records);
         let stored = StoredNode::new(address, key, records);
-        let entry = unchanged.unwrap_or_else(|| SeenNode::new(stored));
+        let entry = unchanged.unwrap_or_else(|| SeenNode::new(stored, seen.as_mut()));
         let joined = |node: &SeenNode| node.inventory.info.as_ref().map(|info| info.joined);
         if let Some(earlier) = seen.filter(|earlier| joined(earlier) != joined(&entry)) {
             self.retire(earlier);
@@ -305,6 +341,7 @@ impl Tracker {
             let report = async move { shared.report(given_up).await };
             self.inventories.site.spawn(report);
         }
+        self.is_own_stored = false;
         let mut containers = inventory.containers.values();
         if containers.any(|summary| summary.data.is_some()) || !inventory.local_data().is_empty() {
             self.former.insert(address, node);

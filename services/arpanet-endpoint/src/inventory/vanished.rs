@@ -121,6 +121,7 @@ impl Inventories {
 /// Withdraws the reports of this node that have been settled.
 pub(super) async fn follow(inventories: Arc<Inventories>) {
     let mut changes = inventories.site.nodes.subscribe();
+    let mut major_changes = inventories.major_changes.subscribe();
     loop {
         let (nodes, own) = (inventories.site.nodes(), inventories.own());
         let reported = own.vanished.values();
@@ -129,6 +130,9 @@ pub(super) async fn follow(inventories: Arc<Inventories>) {
         if !ids.is_empty() {
             let _ = inventories.settle(ids).await;
         }
-        let _ = changes.changed().await;
+        let _ = match own.vanished.is_empty() {
+            true => major_changes.changed().await,
+            false => changes.changed().await,
+        };
     }
 }

@@ -41,11 +41,20 @@ pub(crate) async fn keep_networks(
     owner: &Owner,
     names: impl IntoIterator<Item = &String>,
 ) -> Result<()> {
+    claim_networks(inventories, owner, names).await?;
+    inventories.publish_claims().await
+}
+
+/// Same as [`keep_networks`], for a caller that publishes the inventory itself.
+pub(crate) async fn claim_networks(
+    inventories: &Inventories,
+    owner: &Owner,
+    names: impl IntoIterator<Item = &String>,
+) -> Result<()> {
     let is_shared = |name: &&String| inventories.site.is_cluster_network(name);
     let names = Vec::from_iter(names.into_iter().filter(is_shared).cloned());
     let add = |claim: &mut Claim| claim.networks.extend(names);
-    inventories.claims.change(owner, add).await?;
-    inventories.publish_claims().await
+    inventories.claims.change(owner, add).await
 }
 
 /// Keeps an image and volumes of this node until the owner is released. A second call only starts the keeper again if it has ended.
@@ -125,6 +134,12 @@ async fn install_program(site: &Site, executable: Vec<u8>) -> Result<PathBuf> {
 
 /// Ends the keepers that no other owner needs. A second call does nothing.
 pub(crate) async fn release(inventories: &Inventories, owner: &Owner) -> Result<()> {
+    release_unpublished(inventories, owner).await?;
+    inventories.publish_claims().await
+}
+
+/// Same as [`release`], for a caller that publishes the inventory itself.
+pub(crate) async fn release_unpublished(inventories: &Inventories, owner: &Owner) -> Result<()> {
     let Some(claim) = inventories.claims.claim(owner) else {
         return Ok(());
     };
@@ -142,8 +157,7 @@ pub(crate) async fn release(inventories: &Inventories, owner: &Owner) -> Result<
         let withdraw = |claim: &mut Claim| _ = claim.keepers.remove(name);
         inventories.claims.change(owner, withdraw).await?;
     }
-    inventories.claims.withdraw(owner).await?;
-    inventories.publish_claims().await
+    inventories.claims.withdraw(owner).await
 }
 
 /// Removes the keepers without an owner, as after the loss of this node's files.

@@ -1,6 +1,7 @@
 //! A container as its node describes it to the other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::application::ServingState;
@@ -20,8 +21,8 @@ pub(crate) struct ContainerSummary {
     pub(crate) created: i64,
     /// As in an inspection, this includes paused and restarting containers.
     pub(crate) is_running: bool,
-    /// Only those that Compose and the endpoint need.
-    pub(crate) labels: Value,
+    /// Only those that Compose and the endpoint need. The versions of an inventory share them.
+    pub(crate) labels: Arc<Value>,
     /// A description of its first data. `None` for a stateless container.
     pub(crate) data: Option<String>,
     /// `None` from a node of version 0.1.2.

@@ -28,6 +28,8 @@ pub(super) enum Wake {
     After(Duration),
     /// When any node or its inventory changes, or else after this time.
     AtChange(Option<Duration>),
+    /// The same, but only for [major changes](crate::inventory::Inventories::major_changes).
+    AtMajorChange(Option<Duration>),
     /// When the inventory of this node changes, or else after this time.
     AtLocalChange(Option<Duration>),
     /// The same, and also when a spare changes. Only one duty can use this.
@@ -63,6 +65,7 @@ fn run<D: Duty>(services: &Arc<Services>) {
     services.site.spawn(async move {
         let (site, mut duty) = (&shared.site, D::default());
         let mut changes = site.nodes.subscribe();
+        let mut major_changes = shared.inventories.major_changes.subscribe();
         duty.prepare(&shared).await;
         loop {
             let inventory = site.inventory();
@@ -73,8 +76,12 @@ fn run<D: Duty>(services: &Arc<Services>) {
                     _ = changes.changed() => {}
                     () = sleep(limit.unwrap_or_default()), if limit.is_some() => {}
                 },
+                Wake::AtMajorChange(limit) => tokio::select! {
+                    _ = major_changes.changed() => {}
+                    () = sleep(limit.unwrap_or_default()), if limit.is_some() => {}
+                },
                 Wake::AtLocalChange(limit) | Wake::AtSpareChange(limit) => tokio::select! {
-                    () = async { while site.inventory() == inventory && changes.changed().await.is_ok() {} } => {}
+                    () = async { while site.inventory() == inventory && major_changes.changed().await.is_ok() {} } => {}
                     () = shared.inventories.spares_changed.notified(), if matches!(wake, Wake::AtSpareChange(_)) => {}
                     () = sleep(limit.unwrap_or_default()), if limit.is_some() => {}
                 },

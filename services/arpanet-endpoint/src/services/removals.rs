@@ -56,6 +56,7 @@ pub(crate) async fn remove(inventories: Arc<Inventories>, request: Remove) -> Re
             let _ = inventories.publish_removal(id).await;
         }
     }
+    let _ = inventories.publish_claims().await;
     Ok(())
 }
 
@@ -108,7 +109,10 @@ impl Duty for PendingRemovals {
                 |state: &mut StoredState| state.removals.retain(|other| !done.contains(other));
             let _ = inventories.change(withdraw).await;
         }
-        Wake::AtChange(pause)
+        match due.is_empty() {
+            true => Wake::AtMajorChange(pause),
+            false => Wake::AtChange(pause),
+        }
     }
 }
 

@@ -46,7 +46,19 @@ pub(crate) async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
         let users = engine.containers(Selection::Volume(name)).await?;
         are_in_use &= users.iter().any(Container::is_running);
     }
-    keepers::keep_networks(inventories, &owner, Vec::from_iter(container.networks())).await?;
+    keepers::claim_networks(inventories, &owner, Vec::from_iter(container.networks())).await?;
+    // Only the inventory notices a later removal, so it must know the container. This waits until the other nodes know it and its networks.
+    match inventories.lists(id) {
+        true => inventories.amend(|_| {}).await?,
+        false => {
+            let refresh = Refresh {
+                container: vec![id.to_owned()],
+                stopped: false,
+                skip_volumes: true,
+            };
+            inventories.refresh_on_request(refresh).await?;
+        }
+    }
     let kept = keepers::keep(inventories, &owner, Some(container.image_id()), volumes).await;
     for image in container.mounted_images() {
         let _ = keepers::keep(inventories, &owner, Some(image), []).await;
@@ -58,19 +70,6 @@ pub(crate) async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
     }
     store::write(site, Stored::Spare, key, &container).await?;
     drop(lock);
-    // Only the inventory notices a later removal, so it must know the container.
-    match inventories.lists(id) {
-        // This waits until the other nodes know it, too.
-        true => inventories.amend(|_| {}).await?,
-        false => {
-            let refresh = Refresh {
-                container: vec![id.to_owned()],
-                stopped: false,
-                skip_volumes: true,
-            };
-            inventories.refresh_on_request(refresh).await?;
-        }
-    }
     if !inventories.lists(id) {
         find(inventories, key).await?;
     }
@@ -86,7 +85,7 @@ pub(super) async fn discard(inventories: &Inventories, key: &str) -> Result<()> 
     {
         inventories.refresh_containers(&[&known.id]).await?;
     }
-    Ok(())
+    inventories.publish_claims().await
 }
 
 /// Same as [`discard`], for a caller that updates the inventory itself. Returns whether the container had a spare.
@@ -94,7 +93,7 @@ pub(super) async fn release(inventories: &Inventories, key: &str) -> Result<bool
     let has_spare = inventories.claims.has_spare(key);
     if has_spare {
         store::remove(&inventories.site, Stored::Spare, key).await?;
-        keepers::release(inventories, &Owner::Spare(key.to_owned())).await?;
+        keepers::release_unpublished(inventories, &Owner::Spare(key.to_owned())).await?;
     }
     Ok(has_spare)
 }

@@ -51,7 +51,7 @@ impl Duty for PendingStops {
             let withdraw = |state: &mut StoredState| state.stops = &state.stops - &done;
             let _ = inventories.change(withdraw).await;
         }
-        Wake::AtChange(pause)
+        Wake::AtMajorChange(pause)
     }
 }
 

@@ -96,7 +96,7 @@ impl LostView {
 
     /// A stateless container gets another configuration hash unless it serves, so that `compose up` replaces it.
     fn shown_labels(&self) -> Value {
-        let mut shown = self.lost.summary.labels.clone();
+        let mut shown = Value::clone(&self.lost.summary.labels);
         original::take_labels(&mut shown);
         if self.lost.summary.data.is_none()
             && !self.serves()

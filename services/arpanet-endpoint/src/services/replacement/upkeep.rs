@@ -99,7 +99,13 @@ impl Duty for Upkeep {
         }
         let next = self.due.unwrap_or_else(|| Instant::now() + RESUME_INTERVAL);
         self.due = (!unsettled.is_empty()).then_some(next);
-        Wake::AtChange(self.due.map(|time| time - Instant::now()))
+        let (limit, own) = (self.due.map(|time| time - Instant::now()), site.inventory());
+        match (own.containers.values())
+            .any(|known| is_from_before_join(&services.inventories, known))
+        {
+            true => Wake::AtChange(limit),
+            false => Wake::AtMajorChange(limit),
+        }
     }
 }
 
@@ -108,22 +114,30 @@ impl Duty for Upkeep {
 /// A node that has hidden its Docker API does not trust the others' lists.
 fn has_failed_over(inventories: &Inventories, own: &ContainerSummary) -> bool {
     let (site, nodes) = (&inventories.site, inventories.site.nodes());
-    let joined_millis = u64::try_from(inventories.joined).unwrap_or_default();
-    let joined = joined_millis.saturating_mul(1_000_000);
-    let time =
-        |container: &ContainerSummary| labels::time_of_id(container.key()).unwrap_or_default();
     let is_successor = |other: &ContainerSummary| {
-        other.name == own.name && other.is_placed() && other.is_running && time(other) > time(own)
+        other.name == own.name
+            && other.is_placed()
+            && other.is_running
+            && placed_at(other) > placed_at(own)
     };
     let others = nodes
         .iter()
         .filter(|node| node.address != site.local.node && node.engine.is_some());
     !site.is_hidden()
-        && own.is_placed()
         && own.data.is_none()
-        && time(own) < joined
+        && is_from_before_join(inventories, own)
         && failover::is_requested(site, own)
         && others.flat_map(Node::containers).any(is_successor)
+}
+
+fn is_from_before_join(inventories: &Inventories, own: &ContainerSummary) -> bool {
+    let joined_millis = u64::try_from(inventories.joined).unwrap_or_default();
+    own.is_placed() && placed_at(own) < joined_millis.saturating_mul(1_000_000)
+}
+
+/// Returns nanoseconds since 1970.
+fn placed_at(container: &ContainerSummary) -> u64 {
+    labels::time_of_id(container.key()).unwrap_or_default()
 }
 
 /// Applies the steps that need no client in the background, unless that is under way, or nothing has changed since the `last` attempt.

@@ -73,7 +73,7 @@ impl Duty for Arrivals {
         }
         match is_waiting {
             true => Wake::After(SWEEP_INTERVAL),
-            false => Wake::AtChange(None),
+            false => Wake::AtMajorChange(None),
         }
     }
 }

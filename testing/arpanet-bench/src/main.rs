@@ -40,6 +40,7 @@ use arpanet_core::{Error, ErrorKind, Result};
 use clap::{Parser, Subcommand, ValueEnum};
 
 use self::benchmark::Benchmark;
+use self::comparison::Row;
 use self::endpoint::{EndpointBenchmark, Part, growth};
 use self::failure::Outcome;
 use self::lab_hosts::LabHosts;
@@ -169,10 +170,7 @@ async fn measure_endpoint(labs: &mut Labs, args: &Args) -> Result<String> {
         last_rows: Vec::new(),
     };
     if benchmark.parts.contains(&Part::Growth) {
-        let [small, large] = growth::SIZES;
-        let small = measure_growth(labs, &benchmark, small).await?;
-        benchmark.last_rows =
-            growth::rows(&[small, measure_growth(labs, &benchmark, large).await?]);
+        benchmark.last_rows = measure_growth(labs, &benchmark).await?;
     }
     if benchmark.parts.contains(&Part::Images) {
         let hosts = labs.start_containerd_lab().await?;
@@ -184,22 +182,18 @@ async fn measure_endpoint(labs: &mut Labs, args: &Args) -> Result<String> {
     Ok(tokio::task::spawn_blocking(move || benchmark.measure(&hosts)).await??)
 }
 
-async fn measure_growth(
-    labs: &mut Labs,
-    benchmark: &EndpointBenchmark,
-    (count, containers): (u8, usize),
-) -> Result<growth::Costs> {
+async fn measure_growth(labs: &mut Labs, benchmark: &EndpointBenchmark) -> Result<Vec<Row>> {
     benchmark
         .progress
-        .set_message(format!("counting the costs on {count} hosts"));
-    let (hosts, packages) = (
-        labs.start_docker_lab(count).await?,
-        benchmark.packages.clone(),
-    );
-    let costs = tokio::task::spawn_blocking(move || growth::measure(&hosts, &packages, containers));
-    let costs = costs.await??;
+        .set_message("counting the costs of two clusters");
+    let ([(small, _), (large, _)], packages) = (growth::SIZES, benchmark.packages.clone());
+    let hosts = [
+        labs.start_docker_lab(small).await?,
+        labs.start_docker_lab(large).await?,
+    ];
+    let rows = tokio::task::spawn_blocking(move || growth::measure(&hosts, &packages)).await??;
     labs.remove().await?;
-    Ok(costs)
+    Ok(rows)
 }
 
 /// Runs a measurement that has its own table, on hosts without Docker.

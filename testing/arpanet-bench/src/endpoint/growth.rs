@@ -1,4 +1,6 @@
 //! The costs of the same jobs on three hosts with 30 containers, and on twelve with 300.
+//!
+//! Both clusters run side by side and take turns, so that a change in the machine's speed affects them alike.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,15 +11,20 @@ use std::time::{Duration, Instant};
 use arpanet_lab::IMAGE;
 
 use super::{AGENT, create_cluster, engine_process, join_all, run_client, service};
+use crate::arpanet2::Arpanet2;
 use crate::comparison::Row;
 use crate::failure::{Failure, Outcome};
 use crate::lab_hosts::{LabHosts, processor_seconds, retry};
+use crate::report::median;
 use crate::swarm::{NETWORK, Swarm};
 use crate::system::System;
 
 /// The numbers of hosts and of containers.
 pub(crate) const SIZES: [(u8, usize); 2] = [(3, 30), (12, 300)];
 const IDLE_TIME: Duration = Duration::from_secs(60);
+const DEPLOY_ROUNDS: u8 = 7;
+/// The idle work is measured for this time before each round of deploys.
+const BASELINE_TIME: Duration = Duration::from_secs(12);
 /// Time in which the work ends that follows a command.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// Time after which the nodes have compared all recipes twice.
@@ -25,18 +32,6 @@ const DEPUTY_TIME: Duration = Duration::from_secs(65);
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 /// The containers that one command creates.
 const BATCH: usize = 30;
-
-/// The results for one size.
-#[derive(Debug)]
-pub(crate) struct Costs {
-    deploy: Usage,
-    apply: Usage,
-    exec: Usage,
-    idle: Usage,
-    idle_with_failover: Usage,
-    /// The processor time of an idle minute in seconds, with failover and with Swarm. Only for the largest size.
-    idle_seconds: Option<[f64; 2]>,
-}
 
 /// What a job has needed on all hosts together.
 #[derive(Debug, Clone, Copy, Default)]
@@ -61,21 +56,39 @@ impl Usage {
     }
 }
 
+/// One of the clusters.
 struct Meter<'a> {
-    hosts: &'a LabHosts,
+    hosts: &'a Arc<LabHosts>,
+    cluster: Arpanet2,
+    containers: usize,
     /// The directories of the agents in `/proc`.
     agents: Vec<PathBuf>,
 }
 
 impl<'a> Meter<'a> {
-    fn new(hosts: &'a LabHosts) -> Outcome<Self> {
+    /// Creates a cluster with this number of containers.
+    fn start(hosts: &'a Arc<LabHosts>, packages: &Path, containers: usize) -> Outcome<Self> {
+        let cluster = create_cluster(hosts, packages)?;
+        service::provide_image(hosts)?;
+        run_client(hosts, "docker network create idle")?;
+        let run = format!(
+            "docker run -d --network idle --restart always --stop-timeout 0 {IMAGE} sleep 36000"
+        );
+        for _ in 0..containers / BATCH {
+            run_client(hosts, &format!("seq {BATCH} | xargs -P 3 -I NUMBER {run}"))?;
+        }
         // Each host has its own process ids.
         let agent = |host| {
             let path = hosts.shell(host, &format!("echo root{AGENT}"))?;
             Ok(engine_process(hosts, host)?.join(path))
         };
         let agents = hosts.numbers().map(agent).collect::<Outcome<_>>()?;
-        Ok(Self { hosts, agents })
+        Ok(Self {
+            hosts,
+            cluster,
+            containers,
+            agents,
+        })
     }
 
     /// An engine logs its requests only in debug mode, which costs processor time.
@@ -118,62 +131,122 @@ impl<'a> Meter<'a> {
             duration,
         })
     }
-
-    fn measure_idle(&self) -> Outcome<Usage> {
-        self.measure(|| {
-            sleep(IDLE_TIME);
-            Ok(())
-        })
-    }
-
-    /// Deploys a version twice, and measures the second time.
-    fn measure_deploy(&self, deploy: impl Fn(&str) -> Outcome<String>) -> Outcome<Usage> {
-        let settled = |version| deploy(version).map(|_| sleep(SETTLING_TIME));
-        settled("old")?;
-        self.measure(|| settled("new"))
-    }
 }
 
-/// Measures hosts that get this number of containers.
-pub(crate) fn measure(hosts: &Arc<LabHosts>, packages: &Path, containers: usize) -> Outcome<Costs> {
-    let cluster = create_cluster(hosts, packages)?;
-    service::provide_image(hosts)?;
-    run_client(hosts, "docker network create idle")?;
-    let run = format!(
-        "docker run -d --network idle --restart always --stop-timeout 0 {IMAGE} sleep 36000"
-    );
-    for _ in 0..containers / BATCH {
-        run_client(hosts, &format!("seq {BATCH} | xargs -P 3 -I NUMBER {run}"))?;
-    }
-    let meter = Meter::new(hosts)?;
-    meter.set_logging(true)?;
-    let deploy = meter.measure_deploy(|version| service::compose(hosts, version, "up -d"))?;
-    let exec = meter.measure(|| run_client(hosts, "docker exec deploy-web-1 true"))?;
-    service::compose(hosts, "new", "down")?;
-    let apply = meter.measure_deploy(|version| service::apply(hosts, version))?;
-    service::remove(hosts)?;
+/// The clusters of the [`SIZES`].
+type Meters<'a> = [Meter<'a>; 2];
+
+fn on_both<T>(
+    meters: &Meters<'_>,
+    mut action: impl FnMut(&Meter<'_>) -> Outcome<T>,
+) -> Outcome<[T; 2]> {
+    Ok([action(&meters[0])?, action(&meters[1])?])
+}
+
+/// Measures both clusters at the same time.
+fn measure_idle([small, large]: &Meters<'_>, time: Duration) -> Outcome<[Usage; 2]> {
+    let mut of_large = Usage::default();
+    let of_small = small.measure(|| {
+        of_large = large.measure(|| {
+            sleep(time);
+            Ok(())
+        })?;
+        Ok(())
+    })?;
+    Ok([of_small, of_large])
+}
+
+/// Creates the service, and replaces its replicas once per round. Returns what each round has needed beyond the idle work.
+fn measure_deploys(
+    meters: &Meters<'_>,
+    deploy: impl Fn(&LabHosts, &str) -> Outcome<String>,
+) -> Outcome<Vec<[Usage; 2]>> {
+    let measure = |version: u8| {
+        on_both(meters, |meter| {
+            meter
+                .measure(|| deploy(meter.hosts, &version.to_string()).map(|_| sleep(SETTLING_TIME)))
+        })
+    };
+    measure(0)?;
+    let round = |version| {
+        let (idle, used) = (measure_idle(meters, BASELINE_TIME)?, measure(version)?);
+        Ok([0, 1].map(|size| used[size].beyond(idle[size])))
+    };
+    (1..=DEPLOY_ROUNDS).map(round).collect()
+}
+
+/// Measures hosts of the [`SIZES`], and compares them.
+pub(crate) fn measure([small, large]: &[Arc<LabHosts>; 2], packages: &Path) -> Outcome<Vec<Row>> {
+    let meters = &[
+        Meter::start(small, packages, SIZES[0].1)?,
+        Meter::start(large, packages, SIZES[1].1)?,
+    ];
+    on_both(meters, |meter| meter.set_logging(true))?;
+    let deploys = measure_deploys(meters, |hosts, version| {
+        service::compose(hosts, version, "up -d")
+    })?;
+    let exec = on_both(meters, |meter| {
+        meter.measure(|| run_client(meter.hosts, "docker exec deploy-web-1 true"))
+    })?;
+    on_both(meters, |meter| service::compose(meter.hosts, "", "down"))?;
+    let applies = measure_deploys(meters, service::apply)?;
+    on_both(meters, |meter| service::remove(meter.hosts))?;
     sleep(SETTLING_TIME);
-    let idle = meter.measure_idle()?;
-    hosts.arpanet2(1, "failover on")?;
-    retry(START_TIMEOUT, || wait_for_deputies(hosts, containers))?;
-    sleep(DEPUTY_TIME);
-    let idle_with_failover = meter.measure_idle()?;
-    meter.set_logging(false)?;
-    let mut idle_seconds = None;
-    if hosts.count == SIZES[1].0 {
-        let ours = measure_idle_time(hosts, meter.agents.clone())?;
-        hosts.shell_on_all("docker ps -aq | xargs -r docker rm -f")?;
-        cluster.remove_cluster()?;
-        idle_seconds = Some([ours, measure_swarm(hosts, containers)?]);
+    let idle = measure_idle(meters, IDLE_TIME)?;
+
+    let mut rows = Vec::new();
+    for (job, rounds) in [("deploy", deploys), ("`apply`", applies)] {
+        rows.extend([REQUESTS, SECONDS, MEGABYTES].map(|cost| compare_sizes(job, cost, &rounds)));
     }
-    Ok(Costs {
-        deploy: deploy.beyond(idle),
-        apply: apply.beyond(idle),
-        exec,
-        idle,
-        idle_with_failover,
-        idle_seconds,
-    })
+    rows.push(compare_sizes("`exec`", REQUESTS, &[exec]));
+    rows.push(compare_sizes("idle minute", SECONDS, &[idle]));
+    rows.extend(measure_failover(meters, idle[1])?);
+    Ok(rows)
+}
+
+/// A title, and the part of a usage that it stands for.
+type Cost = (&'static str, fn(&Usage) -> f64);
+const REQUESTS: Cost = ("requests to engines", |usage| usage.engine_requests);
+const SECONDS: Cost = ("processor time of the agents, s", |usage| {
+    usage.agent_seconds
+});
+const MEGABYTES: Cost = ("written by the agents, MB", |usage| usage.written_megabytes);
+
+fn compare_sizes(job: &str, (title, value): Cost, rounds: &[[Usage; 2]]) -> Row {
+    let [small, large] =
+        [0, 1].map(|size| Vec::from_iter(rounds.iter().map(|round| value(&round[size]))));
+    Row::new(format!("12 hosts: {job}, {title}"), &large).compared_with("3 hosts", median(&small))
+}
+
+/// Compares an idle minute of the large cluster with one without failover, and with Swarm. Removes that cluster.
+fn measure_failover(meters: &Meters<'_>, without: Usage) -> Outcome<[Row; 2]> {
+    let [
+        _,
+        meter @ Meter {
+            hosts, containers, ..
+        },
+    ] = meters;
+    hosts.arpanet2(1, "failover on")?;
+    retry(START_TIMEOUT, || wait_for_deputies(hosts, *containers))?;
+    sleep(DEPUTY_TIME);
+    let [_, with] = measure_idle(meters, IDLE_TIME)?;
+    meter.set_logging(false)?;
+    let seconds = measure_idle_time(hosts, meter.agents.clone())?;
+    hosts.shell_on_all("docker ps -aq | xargs -r docker rm -f")?;
+    meter.cluster.remove_cluster()?;
+    let title = "12 hosts: idle minute with failover";
+    Ok([
+        Row::new(
+            format!("{title}, requests to engines"),
+            &[with.engine_requests],
+        )
+        .compared_with("without failover", without.engine_requests),
+        Row::new(
+            format!("{title}, processor time with the engines, s"),
+            &[seconds],
+        )
+        .compared_with("Swarm", measure_swarm(hosts, *containers)?),
+    ])
 }
 
 fn wait_for_deputies(hosts: &LabHosts, containers: usize) -> Outcome<()> {
@@ -227,52 +300,4 @@ fn measure_swarm(hosts: &Arc<LabHosts>, containers: usize) -> Outcome<f64> {
     })?;
     sleep(IDLE_TIME / 2);
     measure_idle_time(hosts, Vec::new())
-}
-
-/// Compares the results of the [`SIZES`].
-pub(crate) fn rows([small, large]: &[Costs; 2]) -> Vec<Row> {
-    let row = |title: String, value: &dyn Fn(&Costs) -> f64| {
-        Row::new(format!("12 hosts: {title}"), &[value(large)])
-            .compared_with("3 hosts", value(small))
-    };
-    let job = |name: &str, usage: fn(&Costs) -> Usage| {
-        [
-            row(format!("{name}, requests to engines"), &|costs| {
-                usage(costs).engine_requests
-            }),
-            row(
-                format!("{name}, processor time of the agents, s"),
-                &|costs| usage(costs).agent_seconds,
-            ),
-            row(format!("{name}, written by the agents, MB"), &|costs| {
-                usage(costs).written_megabytes
-            }),
-        ]
-    };
-    let jobs = [
-        job("deploy", |costs| costs.deploy),
-        job("`apply`", |costs| costs.apply),
-    ];
-    let mut rows = Vec::from_iter(jobs.into_iter().flatten());
-    rows.push(row("`exec`, requests to engines".to_owned(), &|costs| {
-        costs.exec.engine_requests
-    }));
-    let title = "12 hosts: idle minute with failover";
-    let requests = Row::new(
-        format!("{title}, requests to engines"),
-        &[large.idle_with_failover.engine_requests],
-    );
-    rows.push(requests.compared_with("without failover", large.idle.engine_requests));
-    rows.push(row(
-        "idle minute, processor time of the agents, s".to_owned(),
-        &|costs| costs.idle.agent_seconds,
-    ));
-    rows.extend(large.idle_seconds.map(|[ours, theirs]| {
-        Row::new(
-            format!("{title}, processor time with the engines, s"),
-            &[ours],
-        )
-        .compared_with("Swarm", theirs)
-    }));
-    rows
 }

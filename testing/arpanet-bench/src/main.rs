@@ -191,7 +191,9 @@ async fn measure_growth(labs: &mut Labs, benchmark: &EndpointBenchmark) -> Resul
         labs.start_docker_lab(small).await?,
         labs.start_docker_lab(large).await?,
     ];
-    let rows = tokio::task::spawn_blocking(move || growth::measure(&hosts, &packages)).await??;
+    let rounds = benchmark.rounds;
+    let rows =
+        tokio::task::spawn_blocking(move || growth::measure(&hosts, &packages, rounds)).await??;
     labs.remove().await?;
     Ok(rows)
 }

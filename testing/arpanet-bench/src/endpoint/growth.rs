@@ -22,7 +22,6 @@ use crate::system::System;
 /// The numbers of hosts and of containers.
 pub(crate) const SIZES: [(u8, usize); 2] = [(3, 30), (12, 300)];
 const IDLE_TIME: Duration = Duration::from_secs(60);
-const DEPLOY_ROUNDS: u8 = 7;
 /// The idle work is measured for this time before each round of deploys.
 const BASELINE_TIME: Duration = Duration::from_secs(12);
 /// Time in which the work ends that follows a command.
@@ -159,9 +158,10 @@ fn measure_idle([small, large]: &Meters<'_>, time: Duration) -> Outcome<[Usage; 
 /// Creates the service, and replaces its replicas once per round. Returns what each round has needed beyond the idle work.
 fn measure_deploys(
     meters: &Meters<'_>,
+    rounds: u16,
     deploy: impl Fn(&LabHosts, &str) -> Outcome<String>,
 ) -> Outcome<Vec<[Usage; 2]>> {
-    let measure = |version: u8| {
+    let measure = |version: u16| {
         on_both(meters, |meter| {
             meter
                 .measure(|| deploy(meter.hosts, &version.to_string()).map(|_| sleep(SETTLING_TIME)))
@@ -172,33 +172,41 @@ fn measure_deploys(
         let (idle, used) = (measure_idle(meters, BASELINE_TIME)?, measure(version)?);
         Ok([0, 1].map(|size| used[size].beyond(idle[size])))
     };
-    (1..=DEPLOY_ROUNDS).map(round).collect()
+    (1..=rounds).map(round).collect()
 }
 
 /// Measures hosts of the [`SIZES`], and compares them.
-pub(crate) fn measure([small, large]: &[Arc<LabHosts>; 2], packages: &Path) -> Outcome<Vec<Row>> {
+pub(crate) fn measure(
+    [small, large]: &[Arc<LabHosts>; 2],
+    packages: &Path,
+    rounds: u16,
+) -> Outcome<Vec<Row>> {
     let meters = &[
         Meter::start(small, packages, SIZES[0].1)?,
         Meter::start(large, packages, SIZES[1].1)?,
     ];
     on_both(meters, |meter| meter.set_logging(true))?;
-    let deploys = measure_deploys(meters, |hosts, version| {
+    let deploys = measure_deploys(meters, rounds, |hosts, version| {
         service::compose(hosts, version, "up -d")
     })?;
-    let exec = on_both(meters, |meter| {
+    // A probe of an engine can fall into the time of one command.
+    let exec = |meter: &Meter<'_>| {
         meter.measure(|| run_client(meter.hosts, "docker exec deploy-web-1 true"))
-    })?;
+    };
+    let execs = (0..rounds)
+        .map(|_| on_both(meters, exec))
+        .collect::<Outcome<Vec<_>>>()?;
     on_both(meters, |meter| service::compose(meter.hosts, "", "down"))?;
-    let applies = measure_deploys(meters, service::apply)?;
+    let applies = measure_deploys(meters, rounds, service::apply)?;
     on_both(meters, |meter| service::remove(meter.hosts))?;
     sleep(SETTLING_TIME);
     let idle = measure_idle(meters, IDLE_TIME)?;
 
     let mut rows = Vec::new();
-    for (job, rounds) in [("deploy", deploys), ("`apply`", applies)] {
-        rows.extend([REQUESTS, SECONDS, MEGABYTES].map(|cost| compare_sizes(job, cost, &rounds)));
+    for (job, usages) in [("deploy", deploys), ("`apply`", applies)] {
+        rows.extend([REQUESTS, SECONDS, MEGABYTES].map(|cost| compare_sizes(job, cost, &usages)));
     }
-    rows.push(compare_sizes("`exec`", REQUESTS, &[exec]));
+    rows.push(compare_sizes("`exec`", REQUESTS, &execs));
     rows.push(compare_sizes("idle minute", SECONDS, &[idle]));
     rows.extend(measure_failover(meters, idle[1])?);
     Ok(rows)

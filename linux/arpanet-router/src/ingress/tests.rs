@@ -80,6 +80,7 @@ async fn builds_tables_only_for_new_inputs_and_restores_removed_ones() {
     assert_eq!(refresh(false).await, [true, false]);
 
     router.host_net.add_bridge("docker0").await.unwrap();
+    router.repair().await.unwrap();
     assert_eq!(refresh(true).await, [false, true]);
     router.host_net.set_link_up("lo", true).await.unwrap();
     for address in ["127.0.0.1:8081", "0.0.0.0:8081"] {

@@ -107,9 +107,9 @@ pub(crate) struct Touched {
 pub(crate) struct Inventories {
     pub(crate) site: Arc<Site>,
     pub(crate) claims: Claims,
-    /// Reports the changes of the site's nodes, except [those](node_files::is_urgent) that concern only containers without data on other nodes.
+    /// Reports a change of the members or of this node's inventory, and an [urgent](node_files::is_urgent) change of another inventory.
     ///
-    /// Each deploy in the cluster causes dozens of these, and a task that waits for nothing else must not run for each.
+    /// It omits the dozens of changes that each deploy makes on other nodes, so that idle tasks do not run for them.
     pub(crate) major_changes: watch::Sender<()>,
     /// Wakes the task that maintains the spares, after a new claim for one, or the removal of its container.
     pub(crate) spares_changed: Notify,

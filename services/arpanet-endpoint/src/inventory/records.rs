@@ -46,7 +46,7 @@ pub(super) enum Step {
     Lists,
     /// It names the lists. Those that it no longer names are ignored.
     Index,
-    /// Another list can have the item that replaces a removed one, and only counts when the index names it.
+    /// These come last, because the replacement of a removed item can be in a new list, which counts only after the index.
     ShorterLists,
 }
 
@@ -57,12 +57,11 @@ impl Step {
     pub(super) fn of(key: &str, earlier: Option<&String>, value: &str) -> Option<Self> {
         let earlier = earlier.map_or("", String::as_str);
         let length = |list| parse::<IgnoredAny>(list).len();
-        match key {
-            _ if value == earlier => None,
-            INDEX_KEY => Some(Self::Index),
-            _ if length(value) < length(earlier).max(1) => Some(Self::ShorterLists),
-            _ => Some(Self::Lists),
-        }
+        (value != earlier).then(|| match key {
+            INDEX_KEY => Self::Index,
+            _ if value == EMPTY_LIST || length(value) < length(earlier) => Self::ShorterLists,
+            _ => Self::Lists,
+        })
     }
 }
 

@@ -47,7 +47,8 @@ pub(crate) async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
         are_in_use &= users.iter().any(Container::is_running);
     }
     keepers::claim_networks(inventories, &owner, Vec::from_iter(container.networks())).await?;
-    // Only the inventory notices a later removal, so it must know the container. This waits until the other nodes know it and its networks.
+    // Only the inventory notices a later removal, so it must know the container.
+    // Both calls return when the other nodes know the container and its networks.
     match inventories.lists(id) {
         true => inventories.amend(|_| {}).await?,
         false => {

@@ -99,10 +99,10 @@ impl Duty for Upkeep {
         }
         let next = self.due.unwrap_or_else(|| Instant::now() + RESUME_INTERVAL);
         self.due = (!unsettled.is_empty()).then_some(next);
-        let (limit, own) = (self.due.map(|time| time - Instant::now()), site.inventory());
-        match (own.containers.values())
-            .any(|known| is_from_before_join(&services.inventories, known))
-        {
+        let (limit, inventory) = (self.due.map(|time| time - Instant::now()), site.inventory());
+        // Only the inventories of other nodes show that such a container has been replaced.
+        let can_have_failed_over = |own| is_from_before_join(&services.inventories, own);
+        match inventory.containers.values().any(can_have_failed_over) {
             true => Wake::AtChange(limit),
             false => Wake::AtMajorChange(limit),
         }

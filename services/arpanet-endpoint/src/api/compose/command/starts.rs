@@ -50,8 +50,10 @@ pub(in crate::api) async fn start(
     let step = command.begin_step().await?;
     if all_labels.is_set(labels::HOOK) {
         let started = live.start(&former, parameters).await;
-        let key = started.is_ok().then(|| container.key().to_owned());
-        command.journal.lock().started.extend(key);
+        if started.is_ok() {
+            let key = container.key().to_owned();
+            command.journal.lock().started.insert(key);
+        }
         command.follow_hook(engine, container.id(), started.clone().err());
         return started;
     }

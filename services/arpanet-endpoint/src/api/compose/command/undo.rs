@@ -122,7 +122,7 @@ fn has_running_job(journal: &Journal, nodes: &Nodes) -> bool {
             .filter(|own| own.awaits_completion)
             .map(|own| own.service),
     );
-    // An inventory gets a start only with its event, which can be later than the failure of another start.
+    // A job that this command has just started can still be shown as created, because the inventory waits for its event.
     let is_starting = |known: &ContainerSummary| {
         known.state() == ServingState::Created && journal.started.contains(known.key())
     };

@@ -1,6 +1,7 @@
 //! Keys and encoding of the records that nodes publish through discovery.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::net::Ipv4Addr;
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::addr::PluginBlock;
 use crate::roster::RecoveryConfirmation;
 use crate::runtime::RuntimeCapabilities;
-use crate::{AppNet, ContainerName, Error, ErrorKind, NodeAddr, Result};
+use crate::{AppNet, Error, ErrorKind, NodeAddr, Result};
 
 /// Key of the overlay's announcement, in the overlay's own format.
 pub(super) const ANNOUNCEMENT_KEY: &str = "overlay";
@@ -108,7 +109,7 @@ pub(super) struct RoleRecord {
 }
 
 /// Returns the key of a claim, which is unique for an address and a container.
-pub(super) fn claim_key(ip: Ipv4Addr, container: &ContainerName) -> String {
+pub(super) fn claim_key(ip: Ipv4Addr, container: impl Display) -> String {
     format!("{CLAIM_PREFIX}{ip}/{container}")
 }
 

@@ -27,7 +27,7 @@ pub(crate) fn is_reservation(node: NodeAddr, claim: &Claim) -> bool {
 
 /// Returns the key of the record that reserves an address.
 pub(crate) fn reservation_key(ip: Ipv4Addr) -> String {
-    format!("{}{ip}/{RESERVATION_NAME}", record::CLAIM_PREFIX)
+    record::claim_key(ip, RESERVATION_NAME)
 }
 
 impl NodeView {

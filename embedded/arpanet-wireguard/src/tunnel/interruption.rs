@@ -69,9 +69,15 @@ impl InterruptionMonitor {
 
     /// Returns the interruption since the last call, if there was one.
     pub(super) fn check(&mut self) -> Option<Interruption> {
-        let cloned = self.log.as_mut().is_some_and(contains_clone_record);
+        let cloned = self.log.as_mut().and_then(contains_clone_record);
+        if cloned.is_none() {
+            // Such a file is always readable, so the thread that waits for it would never sleep.
+            self.log = None;
+        }
         let suspended = self.check_suspended(time_suspended());
-        cloned.then_some(Interruption::Cloned).or(suspended)
+        (cloned == Some(true))
+            .then_some(Interruption::Cloned)
+            .or(suspended)
     }
 
     fn check_suspended(&mut self, total: Duration) -> Option<Interruption> {
@@ -91,16 +97,18 @@ fn open_kernel_log() -> std::io::Result<File> {
 }
 
 /// Reads all new records. Returns whether one of them reports a clone.
-fn contains_clone_record(log: &mut impl Read) -> bool {
+///
+/// Returns `None` at the end of the file. The kernel's log has no end, but some containers replace it with `/dev/null`.
+fn contains_clone_record(log: &mut impl Read) -> Option<bool> {
     let mut record = [0; MAX_RECORD_BYTES];
     let mut cloned = false;
     loop {
         match log.read(&mut record) {
-            Ok(0) => return cloned,
+            Ok(0) => return None,
             Ok(length) => cloned |= is_clone_record(&record[..length]),
             // Records were overwritten before they were read. The next read continues after them.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => {}
-            Err(_) => return cloned,
+            Err(_) => return Some(cloned),
         }
     }
 }
@@ -151,9 +159,19 @@ mod tests {
         let other: &[u8] = b"6,1,1,-;eth0: link up\n";
         let lost = Err(ErrorKind::BrokenPipe);
         let mut log = FakeKernelLog(vec![Ok(other), Ok(RECORD), lost, Ok(other)]);
-        assert!(contains_clone_record(&mut log) && log.0.is_empty());
-        assert!(!contains_clone_record(&mut log));
-        assert!(!contains_clone_record(&mut FakeKernelLog(vec![Ok(other)])));
+        assert_eq!(contains_clone_record(&mut log), Some(true));
+        assert!(log.0.is_empty());
+        assert_eq!(contains_clone_record(&mut log), Some(false));
+        log.0.push(Ok(other));
+        assert_eq!(contains_clone_record(&mut log), Some(false));
+    }
+
+    #[test]
+    fn does_not_wait_for_a_log_that_is_always_at_its_end() {
+        let mut interruptions = InterruptionMonitor::with_log(File::open("/dev/null").ok());
+        assert!(interruptions.as_fd().is_some());
+        assert_eq!(interruptions.check(), None);
+        assert!(interruptions.as_fd().is_none());
     }
 
     #[test]

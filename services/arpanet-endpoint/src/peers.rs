@@ -118,7 +118,7 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
         Rename(Rename { renamings }) => site.complete(async move { members::apply_renamings(&own_inventories.site.local, renamings).await }).await,
         Verify(verify) => readiness::verify_here(site, verify).await?,
         IsMarkedReady(IsMarkedReady { container }) => site.cluster.is_marked_ready(&container),
-        ConfirmHandover(handover) => retirement::confirm_handover(site, handover).await?,
+        ConfirmHandover(ConfirmHandover { node, name }) => retirement::confirm_handover(site, node, &name).await?,
         Retire(Retire { container }) => retirement::retire(inventories, &container).await?,
 
         ListResidents(ListResidents { volumes }) => recipe::residents(services, volumes).await?,

@@ -140,6 +140,9 @@ fn settling_time(uptime: Duration, started_at: Option<OffsetDateTime>) -> Durati
 async fn wait_for_handover(site: &Site, name: &str) {
     let since = Instant::now();
     let confirm = || ConfirmHandover::with(site.local.node, name);
+    // Another node confirms as soon as it has the new name, but the records of the earlier name are removed in a later message.
+    // This node confirms only after the others have received that, too.
+    let _ = confirm_handover(site, site.local.node, name).await;
     while let Ok(answers) = site.nodes().ask_each(confirm()).await
         && (answers.unreachable.iter()).any(|node| site.can_return(node.address, since))
     {
@@ -148,8 +151,7 @@ async fn wait_for_handover(site: &Site, name: &str) {
 }
 
 /// Handles [`ConfirmHandover`].
-pub(crate) async fn confirm_handover(site: &Site, request: ConfirmHandover) -> Result<()> {
-    let ConfirmHandover { node, name } = request;
+pub(crate) async fn confirm_handover(site: &Site, node: NodeAddr, name: &str) -> Result<()> {
     let container = name.parse()?;
     let applied = (site.cluster).wait_for_container(node, &container, RECORD_TIMEOUT);
     match applied.await {

@@ -93,6 +93,7 @@ impl Endpoint {
         let site = Arc::new(Site {
             local: Engine::new(address, &name, routes, stopped.child_token()),
             nodes: watch::Sender::default(),
+            node_source: Default::default(),
             locks: Default::default(),
             is_hidden: options.is_hidden.unwrap_or_else(|| watch::channel(false).1),
             host,

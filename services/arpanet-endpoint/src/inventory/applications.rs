@@ -1,6 +1,7 @@
 //! Derives the applications of the cluster from the inventories, and reports them to the cluster logic.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,9 +14,9 @@ use arpanet_core::{Cluster, NodeAddr};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::discovered::Discovered;
 use super::outlook::Outlook;
 use super::snapshot::{ContainerSet, Presence, Snapshot, Source};
-use super::tracker::Discovered;
 use super::{Inventories, records, vanished};
 use crate::docker::{Labels, labels};
 use crate::error::{Error, Result};
@@ -91,7 +92,8 @@ pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<
 /// If discovery cannot be watched.
 pub async fn observe_applications(cluster: Cluster) -> arpanet_core::Result<()> {
     let mut discovered = Discovered::watch(&cluster).await?;
-    while discovered.update().is_some() {
+    while (poll_fn(|context| discovered.poll_change(context)).await).is_some() {
+        discovered.changed.clear();
         let publishers = BTreeSet::from_iter(discovered.records.keys().map(|(node, _)| *node));
         let published = |node| (node, records::published_by(node, &discovered.records));
         let inventories = publishers.into_iter().map(published);
@@ -110,7 +112,6 @@ pub async fn observe_applications(cluster: Cluster) -> arpanet_core::Result<()> 
         });
         apply(&cluster, Snapshot::new(&cluster, members, removals));
         sleep(OBSERVER_INTERVAL).await;
-        discovered.changed().await;
     }
     Ok(())
 }

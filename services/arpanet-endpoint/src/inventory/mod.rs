@@ -7,6 +7,7 @@ pub(crate) mod applications;
 pub(crate) mod cause;
 pub(crate) mod claims;
 mod crashes;
+mod discovered;
 pub(crate) mod duplicates;
 mod engine_health;
 pub(crate) mod last_seen;
@@ -40,7 +41,6 @@ use self::last_seen::LastSeen;
 use self::local::LocalInventory;
 use self::publisher::Queue;
 use self::records::Records;
-use self::tracker::Tracker;
 use crate::docker::labels;
 use crate::error::{Error, Result};
 use crate::images::ImageCatalog;
@@ -178,7 +178,7 @@ impl Inventories {
             stored,
             site: Arc::clone(&site),
         });
-        site.spawn(Tracker::start(Arc::clone(&inventories), peers).await?.run());
+        tracker::start(Arc::clone(&inventories), peers).await?;
         site.spawn(engine_health::run(Arc::clone(&inventories)));
         site.spawn(vanished::follow(Arc::clone(&inventories)));
         site.spawn(publisher::run(Arc::clone(&inventories), images));

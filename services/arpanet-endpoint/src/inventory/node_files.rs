@@ -3,15 +3,17 @@
 //! Up to version 0.1.3, `endpoint.json` has all inventories. An entry stays there until its file is written.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::{NodeAddr, Result};
 use arpanet_util::file::{create_dir_durably, remove_file_durably};
-use tokio::time::Instant;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
 
-use super::StoredNode;
+use super::{Inventories, StoredNode};
 use crate::model::{AnyContainer, ContainerSummary, Inventory, Place};
 use crate::transport::state_file;
 
@@ -20,24 +22,104 @@ const DIRECTORY: &str = "endpoint-nodes";
 const QUIET_TIME: Duration = Duration::from_secs(3);
 const MAX_DELAY: Duration = Duration::from_secs(30);
 
-/// The files, and the changes that they lack.
+/// The changes that the files lack.
 #[derive(Debug)]
-pub(super) struct NodeFiles {
-    directory: PathBuf,
+pub(super) struct Backlog {
+    local: NodeAddr,
     /// The nodes whose file is outdated, and whether that must change at once.
     outdated: BTreeMap<NodeAddr, bool>,
-    /// The times of the first and the last change that are not written.
+    /// The times of the first and the last of these changes.
     changed: Option<(Instant, Instant)>,
+    /// Whether `endpoint.json` lacks the inventory of this node, or a former one.
+    is_own_outdated: bool,
+    wake_writer: Arc<Notify>,
+}
+
+/// What must be written now.
+#[derive(Debug, Default)]
+pub(super) struct Contents {
+    /// The inventory of this node, and the former ones.
+    own: Option<(Option<StoredNode>, Vec<StoredNode>)>,
+    /// `None` removes the file of a node.
+    others: BTreeMap<NodeAddr, Option<StoredNode>>,
+    /// When the remaining changes must be written.
+    deadline: Option<Instant>,
+}
+
+impl Backlog {
+    /// Notes that a node's inventory has changed, or that the node is gone.
+    pub(super) fn note_change(&mut self, node: NodeAddr, is_urgent: bool) {
+        // A further change only postpones the deadline.
+        if is_urgent || self.changed.is_none() {
+            self.wake_writer.notify_one();
+        }
+        *self.outdated.entry(node).or_default() |= is_urgent;
+        let first = self.changed.map_or_else(Instant::now, |(first, _)| first);
+        self.changed = Some((first, Instant::now()));
+    }
+
+    pub(super) fn note_own_change(&mut self) {
+        self.is_own_outdated = true;
+        self.wake_writer.notify_one();
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        let (first, last) = self.changed?;
+        Some((first + MAX_DELAY).min(last + QUIET_TIME))
+    }
+
+    /// Removes the changes that are due. `stored` returns the current inventory of a node.
+    pub(super) fn take_due(
+        &mut self,
+        stored: impl Fn(NodeAddr) -> Option<StoredNode>,
+        former: impl Iterator<Item = StoredNode>,
+    ) -> Contents {
+        let is_late = self.deadline().is_some_and(|time| time <= Instant::now());
+        let due = (self.outdated).extract_if(.., |_, is_urgent| is_late || *is_urgent);
+        let others = due.map(|(node, _)| (node, stored(node))).collect();
+        self.changed.take_if(|_| self.outdated.is_empty());
+        let is_own_due = std::mem::take(&mut self.is_own_outdated);
+        Contents {
+            own: is_own_due.then(|| (stored(self.local), former.collect())),
+            others,
+            deadline: self.deadline(),
+        }
+    }
+}
+
+/// Writes the files in its own task, because no reader of the inventories must wait for the disk.
+#[derive(Debug)]
+pub(super) struct NodeFiles {
+    inventories: Arc<Inventories>,
+    directory: PathBuf,
+    /// The contents whose write has not succeeded yet.
+    unwritten: Contents,
+    wake: Arc<Notify>,
 }
 
 impl NodeFiles {
     /// Also returns the stored nodes. A damaged file counts as missing.
-    pub(super) async fn open(state_dir: &Path) -> Result<(Self, Vec<StoredNode>)> {
-        let directory = state_dir.join(DIRECTORY);
-        let files = Self {
-            directory: directory.clone(),
+    pub(super) async fn open(
+        inventories: Arc<Inventories>,
+    ) -> Result<(Self, Backlog, Vec<StoredNode>)> {
+        let (site, wake) = (&inventories.site, Arc::new(Notify::new()));
+        let directory = site.config.state_dir.join(DIRECTORY);
+        let mut backlog = Backlog {
+            local: site.local.node,
             outdated: BTreeMap::new(),
             changed: None,
+            is_own_outdated: true,
+            wake_writer: Arc::clone(&wake),
+        };
+        let in_shared_file = inventories.own();
+        for node in (in_shared_file.nodes.iter()).filter(|node| node.address != site.local.node) {
+            backlog.note_change(node.address, true);
+        }
+        let files = Self {
+            inventories,
+            directory: directory.clone(),
+            unwritten: Contents::default(),
+            wake,
         };
         let read = move || {
             let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
@@ -46,42 +128,61 @@ impl NodeFiles {
             let nodes = paths.filter_map(|path| state_file::read::<StoredNode>(&path).transpose());
             nodes.map(|node| Ok(node?.0)).collect::<Result<_>>()
         };
-        Ok((files, run_blocking(read).await?))
+        Ok((files, backlog, run_blocking(read).await?))
     }
 
-    /// Notes that a node's inventory has changed, or that the node is gone.
-    pub(super) fn note_change(&mut self, node: NodeAddr, is_urgent: bool) {
-        *self.outdated.entry(node).or_default() |= is_urgent;
-        let first = self.changed.map_or_else(Instant::now, |(first, _)| first);
-        self.changed = Some((first, Instant::now()));
+    /// Writes what `take_due` returns, each time that the backlog has something due. A failed write is repeated.
+    pub(super) async fn run(mut self, take_due: impl Fn() -> Contents) {
+        loop {
+            let due = take_due();
+            self.unwritten.own = due.own.or(self.unwritten.own);
+            self.unwritten.others.extend(due.others);
+            let mut deadline = due.deadline;
+            if let Err(error) = self.write_all().await {
+                tracing::warn!(%error, "could not store the volumes and containers of other nodes");
+                deadline = Some(Instant::now() + QUIET_TIME);
+            }
+            tokio::select! {
+                () = self.wake.notified() => {}
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
+            }
+        }
     }
 
-    pub(super) fn is_outdated(&self, node: NodeAddr) -> bool {
-        self.outdated.contains_key(&node)
+    /// `endpoint.json` is first, because it can need the earlier content of a node's file as a former inventory.
+    async fn write_all(&mut self) -> Result<()> {
+        let (mut result, mut written) = (self.write_own().await, BTreeSet::new());
+        for (node, content) in self.unwritten.others.clone() {
+            let outcome = self.write(node, content).await;
+            written.extend(outcome.is_ok().then_some(node));
+            result = result.and(outcome);
+        }
+        let is_written = |node: &StoredNode| written.contains(&node.address);
+        if self.inventories.own().nodes.iter().any(is_written) {
+            let stored = &self.inventories.stored;
+            let removal = stored.change(|state| state.nodes.retain(|node| !is_written(node)));
+            removal.await?;
+        }
+        (self.unwritten.others).retain(|node, _| !written.contains(node));
+        result
     }
 
-    /// Returns when the changes that are not urgent must be written.
-    pub(super) fn deadline(&self) -> Option<Instant> {
-        let (first, last) = self.changed?;
-        Some((first + MAX_DELAY).min(last + QUIET_TIME))
+    async fn write_own(&mut self) -> Result<()> {
+        if let Some((own, former)) = self.unwritten.own.clone() {
+            let local = self.inventories.site.local.node;
+            let change = self.inventories.stored.change(|state| {
+                state.nodes.retain(|node| node.address != local);
+                state.nodes.extend(own);
+                state.former = former;
+            });
+            change.await?;
+            self.unwritten.own = None;
+        }
+        Ok(())
     }
 
-    /// Returns the nodes whose file must be written or removed now.
-    pub(super) fn due(&self) -> BTreeSet<NodeAddr> {
-        let is_late = self.deadline().is_some_and(|time| time <= Instant::now());
-        let due = self
-            .outdated
-            .iter()
-            .filter(|(_, is_urgent)| is_late || **is_urgent);
-        due.map(|(node, _)| *node).collect()
-    }
-
-    /// Writes the file of a node, or removes it for `None`. After an error, it is due again later.
-    pub(super) async fn write(
-        &mut self,
-        node: NodeAddr,
-        content: Option<StoredNode>,
-    ) -> Result<()> {
+    /// Writes the file of a node, or removes it for `None`.
+    async fn write(&self, node: NodeAddr, content: Option<StoredNode>) -> Result<()> {
         let directory = self.directory.clone();
         let path = directory.join(format!("{node}.json"));
         let write = move || {
@@ -93,16 +194,7 @@ impl NodeFiles {
             };
             written.map_err(|error| state_file::failed("write", &path, error))
         };
-        let result = run_blocking(write).await;
-        self.outdated.remove(&node);
-        if self.outdated.is_empty() {
-            self.changed = None;
-        }
-        if result.is_err() {
-            self.outdated.insert(node, false);
-            self.changed = Some((Instant::now(), Instant::now()));
-        }
-        result
+        run_blocking(write).await
     }
 }
 

@@ -1,96 +1,43 @@
 //! Combines members, their records and the stored inventories into the current [`Nodes`].
+//!
+//! A command ends when discovery on each node has its records. On a busy node, the tracker's task runs only later, so each
+//! reader first applies what has arrived.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
-use arpanet_core::application::INVENTORY_PREFIX;
 use arpanet_core::cluster::CallTransport;
-use arpanet_core::discovery::{Member, MemberState, Record, RecordKey};
-use arpanet_core::roster::NodePublicKey;
-use arpanet_core::watch::{Change, Watch};
-use arpanet_core::{Cluster, NodeAddr, Result};
-use tokio::time::{Instant, sleep, sleep_until};
+use arpanet_core::roster::{NodePublicKey, Roster};
+use arpanet_core::{NodeAddr, Result};
+use futures_util::FutureExt;
+use parking_lot::Mutex;
+use tokio::time::sleep;
 
-use super::node_files::{self, NodeFiles};
+use super::discovered::Discovered;
+use super::node_files::{self, Backlog, Contents, NodeFiles};
 use super::records::{self, ContainerLists, Records};
 use super::{Inventories, StoredNode, vanished};
 use crate::model::Inventory;
-use crate::transport::{Engine, Node, Nodes, Route};
+use crate::transport::{Engine, Node, NodeSource, Nodes, Route};
 
 /// How often the roster is read while a node is away. Discovery reports no change when a stopped node is forgotten.
 const ROSTER_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(super) struct Tracker {
+struct Tracker {
     inventories: Arc<Inventories>,
     peers: Arc<dyn CallTransport>,
     discovered: Discovered,
     /// The last inventory of each node.
     seen: BTreeMap<NodeAddr, SeenNode>,
     former: BTreeMap<NodeAddr, SeenNode>,
-    files: NodeFiles,
-    /// Whether `endpoint.json` has the inventory of this node, and the former ones.
-    is_own_stored: bool,
+    backlog: Backlog,
+    is_node_away: bool,
     /// See [`Inventories::major_changes`].
     has_major_change: bool,
-}
-
-/// The members, and the records with their inventories, as discovery has last reported them.
-#[derive(Debug)]
-pub(super) struct Discovered {
-    member_changes: Watch<NodeAddr, Member>,
-    record_changes: Watch<(NodeAddr, RecordKey), Record>,
-    members: BTreeMap<NodeAddr, Member>,
-    pub(super) records: BTreeMap<(NodeAddr, RecordKey), Record>,
-    /// The nodes whose records have changed since the tracker has read them.
-    changed: BTreeSet<NodeAddr>,
-}
-
-impl Discovered {
-    /// Returns when the first [`update`](Self::update) has the current state.
-    pub(super) async fn watch(cluster: &Cluster) -> Result<Self> {
-        let member_changes = cluster.discovery().watch_members().await?;
-        let record_changes = cluster.discovery().watch_records(INVENTORY_PREFIX).await?;
-        tokio::join!(member_changes.ready(), record_changes.ready());
-        Ok(Self {
-            member_changes,
-            record_changes,
-            members: BTreeMap::new(),
-            records: BTreeMap::new(),
-            changed: BTreeSet::new(),
-        })
-    }
-
-    pub(super) async fn changed(&mut self) {
-        tokio::select! {
-            () = self.member_changes.ready() => {}
-            () = self.record_changes.ready() => {}
-        }
-    }
-
-    /// Applies all changes. Returns `None` after discovery has stopped.
-    pub(super) fn update(&mut self) -> Option<()> {
-        while let Some(change) = self.member_changes.try_next() {
-            change?.apply_to(&mut self.members);
-        }
-        while let Some(change) = self.record_changes.try_next() {
-            let change = change?;
-            match &change {
-                Change::Upsert((node, _), _) | Change::Removed((node, _)) => {
-                    self.changed.extend([*node])
-                }
-                Change::Snapshot(all) => self.changed.extend(all.keys().map(|(node, _)| *node)),
-                _ => {}
-            }
-            change.apply_to(&mut self.records);
-        }
-        Some(())
-    }
-
-    pub(super) fn is_up(&self, node: NodeAddr) -> bool {
-        (self.members.get(&node)).is_some_and(|member| member.state != MemberState::Down)
-    }
 }
 
 /// The stored records of a node, and the inventory that they encode.
@@ -117,92 +64,87 @@ impl SeenNode {
     }
 }
 
-impl Tracker {
-    pub(super) async fn start(
-        inventories: Arc<Inventories>,
-        peers: Arc<dyn CallTransport>,
-    ) -> Result<Self> {
-        let (stored, site) = (inventories.own(), &inventories.site);
-        let (mut files, in_files) = NodeFiles::open(&site.config.state_dir).await?;
-        for node in stored
-            .nodes
-            .iter()
-            .filter(|node| node.address != site.local.node)
-        {
-            files.note_change(node.address, true);
-        }
-        let decode = |node: &StoredNode| (node.address, SeenNode::new(node.clone(), None));
-        let mut tracker = Self {
-            discovered: Discovered::watch(&site.cluster).await?,
-            seen: in_files.iter().chain(&stored.nodes).map(decode).collect(),
-            former: stored.former.iter().map(decode).collect(),
-            files,
-            is_own_stored: false,
-            has_major_change: false,
-            inventories,
-            peers,
-        };
-        tracker.update().await;
-        Ok(tracker)
+/// Starts to follow all nodes, and to store their inventories. The site has the current nodes when this returns.
+pub(super) async fn start(
+    inventories: Arc<Inventories>,
+    peers: Arc<dyn CallTransport>,
+) -> Result<()> {
+    let (stored, site) = (inventories.own(), Arc::clone(&inventories.site));
+    let (files, backlog, in_files) = NodeFiles::open(Arc::clone(&inventories)).await?;
+    let decode = |node: &StoredNode| (node.address, SeenNode::new(node.clone(), None));
+    let mut tracker = Tracker {
+        discovered: Discovered::watch(&site.cluster).await?,
+        seen: in_files.iter().chain(&stored.nodes).map(decode).collect(),
+        former: stored.former.iter().map(decode).collect(),
+        backlog,
+        is_node_away: false,
+        has_major_change: false,
+        inventories,
+        peers,
+    };
+    if tracker.discovered.update(None).is_some() {
+        tracker.update(&site.cluster.discovery().roster().await.unwrap_or_default());
     }
+    let tracker = Arc::new(Mutex::new(tracker));
+    let source = Arc::downgrade(&tracker);
+    site.node_source.get_or_init(|| source);
+    let shared = Arc::clone(&tracker);
+    site.spawn(files.run(move || shared.lock().take_due_contents()));
+    site.spawn(follow(tracker));
+    Ok(())
+}
 
-    pub(super) async fn run(mut self) {
-        while let Some(is_node_away) = self.update().await {
-            if let Err(error) = self.store().await {
-                tracing::warn!(%error, "could not store the volumes and containers of other nodes");
+/// Applies each change, for the tasks that wait for one. Ends after discovery has stopped.
+async fn follow(tracker: Arc<Mutex<Tracker>>) -> Option<()> {
+    let site = Arc::clone(&tracker.lock().inventories.site);
+    loop {
+        let is_node_away = tracker.lock().is_node_away;
+        let change = poll_fn(|context| {
+            let mut tracker = tracker.lock();
+            match tracker.discovered.poll_change(context) {
+                // A reader has applied the change.
+                Poll::Pending if tracker.is_node_away != is_node_away => Poll::Ready(Some(())),
+                result => result,
             }
-            let deadline = self.files.deadline();
-            tokio::select! {
-                () = self.discovered.changed() => {}
-                () = sleep(ROSTER_INTERVAL), if is_node_away => {}
-                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
-            }
-        }
-    }
-
-    /// A file is replaced only after `endpoint.json` has its content as a former inventory, if it needs that.
-    async fn store(&mut self) -> Result<()> {
-        let mut result = match self.is_own_stored {
-            true => Ok(()),
-            false => self.store_own().await,
-        };
-        let due = self.files.due();
-        for node in &due {
-            let content = self.seen.get(node).map(|seen| seen.stored.clone());
-            let written = self.files.write(*node, content).await;
-            result = result.and(written);
-        }
-        match due.is_empty() {
-            true => result,
-            false => result.and(self.store_own().await),
-        }
-    }
-
-    async fn store_own(&mut self) -> Result<()> {
-        let local = self.inventories.site.local.node;
-        let former = self
-            .former
-            .values()
-            .map(|node| node.stored.clone())
-            .collect();
-        let own = self.seen.get(&local).map(|node| node.stored.clone());
-        let change = self.inventories.stored.change(|state| {
-            state
-                .nodes
-                .retain(|node| node.address != local && self.files.is_outdated(node.address));
-            state.nodes.extend(own);
-            state.former = former;
         });
-        let result = change.await;
-        self.is_own_stored = result.is_ok();
-        result
+        tokio::select! {
+            change = change => change?,
+            () = sleep(ROSTER_INTERVAL), if is_node_away => {}
+        }
+        // The roster is read under the lock if possible, so that it is not older than the records that a reader takes meanwhile.
+        if !tracker.lock().try_update() {
+            let roster = site.cluster.discovery().roster().await;
+            tracker.lock().update(&roster.unwrap_or_default());
+        }
+    }
+}
+
+impl NodeSource for Mutex<Tracker> {
+    fn catch_up(&self) {
+        let mut tracker = self.lock();
+        if tracker.discovered.update(None).is_some() && !tracker.discovered.changed.is_empty() {
+            tracker.try_update();
+        }
+    }
+}
+
+impl Tracker {
+    /// Same as [`update`](Self::update), unless discovery needs time to return its roster. The backends of this project do not.
+    fn try_update(&mut self) -> bool {
+        let discovery = self.inventories.site.cluster.discovery();
+        let roster = discovery.roster().now_or_never();
+        (roster.map(|roster| self.update(&roster.unwrap_or_default()))).is_some()
     }
 
-    /// Applies all changes, and returns whether a node is away. Returns `None` after discovery has stopped.
-    async fn update(&mut self) -> Option<bool> {
-        self.discovered.update()?;
+    fn take_due_contents(&mut self) -> Contents {
+        let stored = |node| self.seen.get(&node).map(|seen| seen.stored.clone());
+        let former = self.former.values().map(|node| node.stored.clone());
+        self.backlog.take_due(stored, former)
+    }
+
+    /// Gives the site the nodes as they were last discovered.
+    fn update(&mut self, roster: &Roster) {
         let site = Arc::clone(&self.inventories.site);
-        let roster = site.cluster.discovery().roster().await.unwrap_or_default();
         let members = self.discovered.members.values();
         let members = members.map(|member| (member.node, member.name.to_string()));
         let holders = roster.holders();
@@ -216,7 +158,7 @@ impl Tracker {
                 self.retire(node);
             }
         }
-        let earlier = site.nodes();
+        let earlier = Arc::clone(&site.nodes.borrow());
         let (mut nodes, mut is_node_away) = (Nodes::default(), false);
         for (address, name) in names {
             let is_up = self.discovered.is_up(address);
@@ -264,7 +206,8 @@ impl Tracker {
                 engine.down.cancel();
             }
         }
-        Some(is_node_away)
+        self.discovered.changed.clear();
+        self.is_node_away = is_node_away;
     }
 
     fn update_inventory(
@@ -278,7 +221,7 @@ impl Tracker {
             .get(&address)
             .filter(|node| key.is_none() || node.stored.key == key);
         let earlier = earlier.map(|node| Arc::clone(&node.inventory));
-        if !self.discovered.changed.remove(&address) && earlier.is_some() {
+        if !self.discovered.changed.contains(&address) && earlier.is_some() {
             return earlier;
         }
         let current = self.read_inventory(address, key, is_up);
@@ -295,8 +238,8 @@ impl Tracker {
         let is_local = node == self.inventories.site.local.node;
         self.has_major_change |= is_urgent || is_local;
         match is_local {
-            true => self.is_own_stored = false,
-            false => self.files.note_change(node, is_urgent),
+            true => self.backlog.note_own_change(),
+            false => self.backlog.note_change(node, is_urgent),
         }
     }
 
@@ -334,14 +277,15 @@ impl Tracker {
     fn retire(&mut self, node: SeenNode) {
         let (address, inventory) = (node.stored.address, &node.inventory);
         let shared = Arc::clone(&self.inventories);
-        let given_up = vanished::with_node(address, &shared.site.nodes().name(address), inventory);
+        let name = shared.site.nodes.borrow().name(address);
+        let given_up = vanished::with_node(address, &name, inventory);
         if address != shared.site.local.node && !given_up.is_empty() {
             // A report waits for the lock of the local inventory. That must not delay the tracker,
             // so the report runs in its own task.
             let report = async move { shared.report(given_up).await };
             self.inventories.site.spawn(report);
         }
-        self.is_own_stored = false;
+        self.backlog.note_own_change();
         let mut containers = inventory.containers.values();
         if containers.any(|summary| summary.data.is_some()) || !inventory.local_data().is_empty() {
             self.former.insert(address, node);

@@ -39,4 +39,4 @@ pub(crate) use self::response::{Body, BodySender, JsonLines, PartWriter, Respons
 pub(crate) use self::retry::{RETRY_INTERVAL, can_be_race, outlast_prunes, retry_if_missing};
 pub(crate) use self::shared::SharedByName;
 pub use self::site::EndpointConfig;
-pub(crate) use self::site::Site;
+pub(crate) use self::site::{NodeSource, Site};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use arpanet_core::Cluster;
 use arpanet_core::network::Network;
@@ -52,6 +52,12 @@ impl EndpointConfig {
     }
 }
 
+/// The writer of [`Site::nodes`](field@Site::nodes).
+pub(crate) trait NodeSource: Send + Sync {
+    /// Applies the changes that discovery has received.
+    fn catch_up(&self);
+}
+
 /// The node on which this endpoint runs. It has no state of the layers above.
 #[derive(Debug)]
 pub(crate) struct Site {
@@ -61,7 +67,9 @@ pub(crate) struct Site {
     pub(crate) is_hidden: watch::Receiver<bool>,
     /// The entry node of all clients of this endpoint.
     pub(crate) local: Engine,
+    /// For tasks that wait for a change. They must not call [`nodes`](Self::nodes()) while they borrow the value, as in `wait_for`.
     pub(crate) nodes: watch::Sender<Arc<Nodes>>,
+    pub(crate) node_source: OnceLock<Weak<dyn NodeSource>>,
     /// The locks that this node grants to the cluster, and its local ones.
     pub(crate) locks: SharedByName<tokio::sync::Mutex<()>>,
     pub(crate) stopped: CancellationToken,
@@ -71,7 +79,11 @@ pub(crate) struct Site {
 }
 
 impl Site {
+    /// Returns the nodes, with all records that this node has acknowledged.
     pub(crate) fn nodes(&self) -> Arc<Nodes> {
+        if let Some(source) = self.node_source.get().and_then(Weak::upgrade) {
+            source.catch_up();
+        }
         Arc::clone(&self.nodes.borrow())
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::application::ServingState;
+use arpanet_core::application::{INVENTORY_PREFIX, ServingState};
 use arpanet_core::deployment::{
     Applied, ApplyRequest, ApplyStage, ChangeKind, CommandRequest, Manager, ServiceSpec,
 };
@@ -13,6 +13,7 @@ use arpanet_testkit::conformance::{self, DeploymentsHarness};
 use arpanet_testkit::engine::{Container, File, IMAGE_WITH_VOLUME};
 use arpanet_testkit::simulation::TestImage;
 use async_trait::async_trait;
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 
 use crate::client::Service;
@@ -603,4 +604,23 @@ async fn the_use_of_a_volume_gets_a_warning_only_if_it_is_a_risk() {
     );
     let warnings = cluster.apply(0, &other).await.unwrap().warnings;
     assert!(warnings[0].contains("lacks the files of the existing volume shop_data"));
+}
+
+/// Discovery acknowledges a record when it has arrived. On a busy node, the endpoint's tasks run only later.
+#[tokio::test(start_paused = true)]
+async fn a_call_sees_the_records_that_no_task_has_handled_yet() {
+    let cluster = SimulatedCluster::with_images().await;
+    cluster.apply(0, &web("healthy", "1")).await.unwrap();
+    let (api, node) = (cluster.api(0), cluster.node(0));
+    let replicas = || {
+        let deployment = api.get("shop/web").now_or_never().unwrap().unwrap();
+        deployment.replicas.len()
+    };
+    assert_eq!(replicas(), 3);
+
+    for bucket in 0..16 {
+        let key = format!("{INVENTORY_PREFIX}containers/{bucket}/0");
+        let _ = node.discovery().publish(&key, "[]".into()).now_or_never();
+    }
+    assert_eq!(replicas(), 2);
 }

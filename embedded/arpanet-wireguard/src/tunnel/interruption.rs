@@ -71,7 +71,7 @@ impl InterruptionMonitor {
     pub(super) fn check(&mut self) -> Option<Interruption> {
         let cloned = self.log.as_mut().and_then(contains_clone_record);
         if cloned.is_none() {
-            // Such a file is always readable, so the thread that waits for it would never sleep.
+            // A file at its end is always readable, so the thread that waits for it would never sleep.
             self.log = None;
         }
         let suspended = self.check_suspended(time_suspended());

@@ -15,7 +15,7 @@ pub(super) struct Discovered {
     record_changes: Watch<(NodeAddr, RecordKey), Record>,
     pub(super) members: BTreeMap<NodeAddr, Member>,
     pub(super) records: BTreeMap<(NodeAddr, RecordKey), Record>,
-    /// The nodes whose membership or records have changed. The reader removes those that it has handled.
+    /// The nodes whose membership or records have changed. The owner of this value clears the set after it has handled them.
     pub(super) changed: BTreeSet<NodeAddr>,
 }
 
@@ -36,7 +36,7 @@ impl Discovered {
 
     /// Applies all changes, and has the next one wake `waker`. Returns `None` after discovery has stopped.
     ///
-    /// Without a waker, the earlier one stays.
+    /// Without a waker, that of an earlier call is still woken.
     pub(super) fn update(&mut self, waker: Option<&Waker>) -> Option<()> {
         let (members, records) = (&mut self.members, &mut self.records);
         let changed = &mut self.changed;

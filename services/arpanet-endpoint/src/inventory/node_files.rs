@@ -87,7 +87,7 @@ impl Backlog {
     }
 }
 
-/// Writes the files in its own task, because no reader of the inventories must wait for the disk.
+/// Writes the files in its own task, so that a slow disk does not delay changes of the inventories.
 #[derive(Debug)]
 pub(super) struct NodeFiles {
     inventories: Arc<Inventories>,

@@ -94,7 +94,7 @@ pub(super) async fn start(
     Ok(())
 }
 
-/// Applies each change, for the tasks that wait for one. Ends after discovery has stopped.
+/// Applies each change without a reader, so that the subscribers of the nodes are woken. Ends after discovery has stopped.
 async fn follow(tracker: Arc<Mutex<Tracker>>) -> Option<()> {
     let site = Arc::clone(&tracker.lock().inventories.site);
     loop {
@@ -102,7 +102,7 @@ async fn follow(tracker: Arc<Mutex<Tracker>>) -> Option<()> {
         let change = poll_fn(|context| {
             let mut tracker = tracker.lock();
             match tracker.discovered.poll_change(context) {
-                // A reader has applied the change.
+                // A reader has already applied a change that starts or ends the polling of the roster.
                 Poll::Pending if tracker.is_node_away != is_node_away => Poll::Ready(Some(())),
                 result => result,
             }
@@ -111,7 +111,7 @@ async fn follow(tracker: Arc<Mutex<Tracker>>) -> Option<()> {
             change = change => change?,
             () = sleep(ROSTER_INTERVAL), if is_node_away => {}
         }
-        // The roster is read under the lock if possible, so that it is not older than the records that a reader takes meanwhile.
+        // While this task awaits a roster, a reader can apply records that are newer than it. So awaiting is only the fallback.
         if !tracker.lock().try_update() {
             let roster = site.cluster.discovery().roster().await;
             tracker.lock().update(&roster.unwrap_or_default());
@@ -129,11 +129,16 @@ impl NodeSource for Mutex<Tracker> {
 }
 
 impl Tracker {
-    /// Same as [`update`](Self::update), unless discovery needs time to return its roster. The backends of this project do not.
+    /// Calls [`update`](Self::update) with the current roster.
+    ///
+    /// Returns false and does nothing if the roster is not available at once. This project's backends always have it.
     fn try_update(&mut self) -> bool {
         let discovery = self.inventories.site.cluster.discovery();
-        let roster = discovery.roster().now_or_never();
-        (roster.map(|roster| self.update(&roster.unwrap_or_default()))).is_some()
+        let Some(roster) = discovery.roster().now_or_never() else {
+            return false;
+        };
+        self.update(&roster.unwrap_or_default());
+        true
     }
 
     fn take_due_contents(&mut self) -> Contents {

@@ -454,6 +454,29 @@ impl TestLab {
             .out
     }
 
+    /// Prints the last warnings of each agent, and the nodes that it has declared down. The logs end with the lab.
+    fn print_warnings(&self) {
+        const MAX_LINES: usize = 6;
+        let is_notable = |line: &&str| {
+            ["WARN", "ERROR", "state=down"]
+                .iter()
+                .any(|word| line.contains(word))
+        };
+        for host in self.hosts.status().unwrap_or_default() {
+            let Ok(path) = self
+                .hosts
+                .host_path(&host.name, Path::new("/var/lib/arpanet2/agent.log"))
+            else {
+                continue;
+            };
+            let log = std::fs::read_to_string(path).unwrap_or_default();
+            let lines = Vec::from_iter(log.lines().filter(is_notable));
+            for line in &lines[lines.len().saturating_sub(MAX_LINES)..] {
+                eprintln!("{}: {line:.300}", host.name);
+            }
+        }
+    }
+
     /// Returns `status --json` of a host.
     #[track_caller]
     pub(crate) fn status(&self, host: &str) -> serde_json::Value {
@@ -598,6 +621,9 @@ impl TestLab {
 
 impl Drop for TestLab {
     fn drop(&mut self) {
+        if thread::panicking() {
+            self.print_warnings();
+        }
         let removed = block_on(|| self.hosts.down());
         match removed {
             Err(error) if thread::panicking() => eprintln!("could not remove the lab: {error}"),

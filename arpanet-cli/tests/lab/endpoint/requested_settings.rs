@@ -29,6 +29,8 @@ fn shows_networks_and_volumes_as_requested() {
         cluster.sh("node3", inspect),
         "bridge default {\"a\":\"1\"}\narpanet default {}"
     );
+    let users = "docker network inspect -f '{{range .Containers}}{{.Name}}{{end}}' plain";
+    assert_eq!(cluster.sh("node3", users), "user");
     for (line, expected) in [
         ("network ls -f driver=bridge -f label=a", "plain"),
         ("volume ls -f 'name=^data$'", "data"),

@@ -8,6 +8,7 @@ mod legacy;
 mod listing;
 mod table;
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,7 @@ use crate::cluster::ipam::is_reservation;
 use crate::cluster::node_view::NodeView;
 use crate::network::{Network, NetworkId, NetworkSettings};
 use crate::runtime::NetRequest;
-use crate::{AppAddr, AppNet, Claim, Error, ErrorKind, Result, ServiceName};
+use crate::{AppAddr, AppNet, Claim, Error, ErrorKind, NodeAddr, Result, ServiceName};
 
 /// The limit for the name and the settings of a network, as JSON.
 const MAX_NETWORK_BYTES: usize = 12 * 1024;
@@ -184,10 +185,18 @@ impl Cluster {
     /// Whether a container of another node has an address in the network with this name, or the network is [kept](Self::set_kept_networks).
     #[must_use]
     pub fn is_network_used_elsewhere(&self, name: &str) -> bool {
+        let nodes = self.nodes_in_network(name);
+        nodes.iter().any(|node| *node != self.node.addr)
+            || self.node.view().kept_networks.contains(name)
+    }
+
+    /// Returns the nodes on which a container has an address in the network with this name. The set is empty for an unknown name.
+    #[must_use]
+    pub fn nodes_in_network(&self, name: &str) -> BTreeSet<NodeAddr> {
         let view = self.node.view();
         let entry = view.records.networks.for_engines(name);
-        view.kept_networks.contains(name)
-            || entry.is_some_and(|entry| view.claims_of(entry).any(|it| it.node != self.node.addr))
+        let claims = entry.into_iter().flat_map(|entry| view.claims_of(entry));
+        claims.map(|claim| claim.node).collect()
     }
 
     /// Returns the id of the latest network with this name and subnet, also if it was removed.

@@ -86,6 +86,14 @@ impl<'a> Situation<'a> {
         }
     }
 
+    /// Whether each container has the name of its replica, and no step is left.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.members
+            .iter()
+            .all(|member| member.place == Place::Current)
+            && self.next_step().is_none()
+    }
+
     /// Returns the other containers that take the next step at the same time. A rollback has none, and a deploy of Compose only for removals.
     ///
     /// The first replica of a version is launched alone, so that a broken version gets no further.

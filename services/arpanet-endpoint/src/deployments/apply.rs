@@ -3,6 +3,7 @@
 //! All new containers are first created under temporary names, so an error up to there changes nothing that runs. They then get the
 //! suffix `next`, and from that moment any node can finish the deploy.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arpanet_core::application::ServingState;
@@ -23,7 +24,7 @@ use super::{
 use crate::decisions::creation::Plan;
 use crate::decisions::replicas::{Differences, Goal};
 use crate::decisions::request::ContainerRequest;
-use crate::decisions::steps::Action;
+use crate::decisions::steps::{Action, Situation};
 use crate::docker::labels;
 use crate::images::ClusterImage;
 use crate::model::{
@@ -301,6 +302,14 @@ impl Call {
             members = driver.members().await?;
         }
         self.check_changeable(&members)?;
+        let situation = Situation {
+            members: &members,
+            requested: None,
+            verdicts: &BTreeMap::new(),
+        };
+        if situation.is_settled() {
+            return Ok(members);
+        }
         for member in &members {
             if member.place == Place::Temporary || (member.place == Place::Next && member.is_lost) {
                 members::dismiss(inventories, member).await?;

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::duplicates::Ranking;
 use super::observation::{Observation, needs_inspection, summary_labels};
+use super::queue::Effect;
 use super::records::Records;
 use super::{Inventories, cause, vanished};
 use crate::docker::{Container, Json, NETWORK_DRIVER, PENDING_SUFFIX, Status, Volume, mounts};
@@ -35,8 +36,8 @@ pub(super) struct Changes {
     pub(super) all_containers: bool,
     pub(super) container_ids: BTreeSet<String>,
     pub(super) container_names: BTreeSet<String>,
-    /// The containers that were created or renamed, with their new names. The inventory often has these before their event.
-    pub(super) named: BTreeMap<String, String>,
+    /// The containers that need a reading only if the inventory lacks the effect of their event.
+    pub(super) effects: Vec<(String, Effect)>,
     /// The `container_ids` that are known to be gone.
     pub(super) removed: BTreeSet<String>,
     /// The containers whose event can arrive before the engine's list shows the change. They are

@@ -17,6 +17,7 @@ mod node_files;
 mod observation;
 mod outlook;
 mod publisher;
+mod queue;
 mod records;
 #[cfg(test)]
 mod released_state;
@@ -39,7 +40,7 @@ use self::crashes::Crashes;
 use self::engine_health::EngineHealth;
 use self::last_seen::LastSeen;
 use self::local::LocalInventory;
-use self::publisher::Queue;
+use self::queue::Queue;
 use self::records::Records;
 use crate::docker::labels;
 use crate::error::{Error, Result};

@@ -1,28 +1,25 @@
 //! Follows the local engine, and publishes its inventory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::application::{DuplicateKind, StuckRemoval};
 use arpanet_core::cluster::ClusterEvent;
-use arpanet_core::label;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use parking_lot::Mutex;
-use serde_json::Value;
 use time::OffsetDateTime;
-use tokio::sync::Notify;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{sleep, timeout};
 
 use super::local::{Changes, LocalInventory};
+use super::queue::{Queue, stop_command};
 use super::records::{self, Step};
 use super::{Inventories, StoredState};
-use crate::docker::{ApiVersion, ApiVersions, Container, Json, Labels, is_anonymous, labels};
+use crate::docker::{ApiVersion, ApiVersions, Container, Json, is_anonymous, labels};
 use crate::error::{Error, Result};
 use crate::images::{ImageCatalog, local};
-use crate::model::{Capability, Details, EngineInfo, Inventory, ServiceId};
+use crate::model::{Capability, Details, EngineInfo, Inventory};
 use crate::transport::requests::Refresh;
 use crate::transport::{JsonLines, Request, history};
 
@@ -35,8 +32,6 @@ const BATCH_TIME: Duration = Duration::from_millis(50);
 /// The polling interval for changes that cause no event. For example, Docker 28 sends no event if a
 /// first start fails.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// SIGINT, SIGQUIT, SIGKILL and SIGTERM. Other signals usually make a server reload.
-const STOP_SIGNALS: [&str; 4] = ["2", "3", "9", "15"];
 #[rustfmt::skip]
 const ACTIONS: [&str; 18] = [
     "create", "start", "kill", "die", "stop", "pause", "unpause", "health_status", "rename", "update", "destroy", "connect", "disconnect",
@@ -72,48 +67,6 @@ pub(super) async fn run(inventories: Arc<Inventories>, images: Arc<ImageCatalog>
     tokio::join!(follow_engine, follow_hiding);
 }
 
-/// The changes that have not been applied yet.
-#[derive(Debug, Default)]
-pub(super) struct Queue {
-    changes: Mutex<Changes>,
-    added: Notify,
-}
-
-impl Queue {
-    fn add(&self, add: impl FnOnce(&mut Changes)) {
-        add(&mut self.changes.lock());
-        self.added.notify_one();
-    }
-
-    /// Returns the changes that an inventory does not show yet. A stop command waits for the next event of its container.
-    fn take(&self, inventory: &Inventory) -> Changes {
-        let queued = &mut *self.changes.lock();
-        let mut changes = std::mem::take(queued);
-        for (id, name) in std::mem::take(&mut changes.named) {
-            if (inventory.containers.get(&id)).is_none_or(|known| known.name != name) {
-                changes.container_ids.insert(id);
-            }
-        }
-        let is_waiting = |id: &String, _: &mut i64| !changes.container_ids.contains(id);
-        queued.stops = changes.stops.extract_if(.., is_waiting).collect();
-        changes
-    }
-
-    /// Drops the events of containers that are about to be read anyway, unless they have more than that reading.
-    fn skip(&self, ids: &BTreeSet<String>) {
-        let changes = &mut *self.changes.lock();
-        for id in ids {
-            let has_more = changes.unsettled.contains(id)
-                || changes.network_events.contains(id)
-                || changes.stops.contains_key(id)
-                || changes.removed.contains(id);
-            if !has_more {
-                changes.container_ids.remove(id);
-            }
-        }
-    }
-}
-
 /// Follows the engine until its event stream ends.
 ///
 /// An engine that shuts down reports stop commands that no client has sent. It accepts no new
@@ -123,7 +76,7 @@ async fn follow(inventories: &Inventories, images: &ImageCatalog) -> Result<()> 
     let request = Request::get("/events").filter("event", ACTIONS);
     let events = JsonLines::new(inventories.site.local.call(request).await?);
     let queue = &inventories.queue;
-    *queue.changes.lock() = Changes::default();
+    queue.clear();
     let forget_keepers = || inventories.running_keepers.lock().clear();
     forget_keepers();
     scopeguard::defer!(forget_keepers());
@@ -158,50 +111,19 @@ async fn read_events(
             ("container", _) => {
                 inventories.touched.lock().containers.insert(id.to_owned());
                 (inventories.crashes.lock()).apply(&event, stop_command(&event).is_some());
-                queue.add(|changes| add_container_event(changes, &event));
+                let has_exited = inventories.crashes.lock().has_exited(id);
+                queue.add_container_event(&event, has_exited);
             }
-            ("network", Some(id)) => queue.add(|changes| {
+            ("network", Some(id)) => {
                 inventories.touched.lock().containers.insert(id.to_owned());
-                changes.container_ids.insert(id.to_owned());
-                changes.network_events.insert(id.to_owned());
-            }),
+                queue.add_network_event(id, event["Action"].text());
+            }
             ("volume", _) if !is_anonymous(id) => queue.add(|changes| changes.volumes = true),
             ("image", _) => local::on_event(catalog, Some(&event)).await,
             _ => {}
         }
     }
     Ok(())
-}
-
-fn add_container_event(changes: &mut Changes, event: &Value) {
-    let (id, attributes) = (event["Actor"]["ID"].text(), &event["Actor"]["Attributes"]);
-    let action = event["Action"].text();
-    changes.stops.extend(stop_command(event));
-    match action {
-        // A signal that ends the container causes `die`.
-        "kill" => {}
-        "create" | "rename" => {
-            _ = changes
-                .named
-                .insert(id.to_owned(), attributes["name"].text().to_owned())
-        }
-        "destroy" => changes.add_removal(id),
-        _ => _ = changes.container_ids.insert(id.to_owned()),
-    }
-    let has_ingress = Labels(attributes).is_set(label::INGRESS);
-    let is_single = matches!(ServiceId::of("", Labels(attributes)), ServiceId::Single(_));
-    if ["die", "pause", "unpause"].contains(&action) && (has_ingress || !is_single) {
-        changes.unsettled.insert(id.to_owned());
-    }
-}
-
-/// Returns the container and the time of an event that a command such as `docker stop` has caused.
-fn stop_command(event: &Value) -> Option<(String, i64)> {
-    let (action, actor) = (event["Action"].text(), &event["Actor"]);
-    let signal = actor["Attributes"]["signal"].as_str();
-    let is_kill = action == "kill" && signal.is_none_or(|signal| STOP_SIGNALS.contains(&signal));
-    let time = event["timeNano"].as_i64()?;
-    (is_kill || action == "stop").then(|| (actor["ID"].text().to_owned(), time))
 }
 
 /// Returns the stop commands that are still in the engine's event history.
@@ -348,7 +270,7 @@ impl Inventories {
     /// Whether a client has sent a stop command to a running container of this node, which it has not obeyed yet.
     pub(crate) async fn is_stopping(&self, inspected: &Container) -> bool {
         let (local, id) = (self.local.lock().await, inspected.id());
-        let queued = self.queue.changes.lock().stops.get(id).copied();
+        let queued = self.queue.stop_time(id);
         let stopped_at = queued.max(local.stops.get(id).copied()).map(i128::from);
         stopped_at
             > inspected

@@ -113,8 +113,12 @@ impl ContainerSummary {
 
     /// Whether only an inspection can show that it has no [defect](super::Defect).
     pub(crate) fn can_have_defect(&self) -> bool {
-        let has_exited = (self.details.as_ref()).is_none_or(|details| details.has_exited);
-        has_exited || !self.state().is_running()
+        self.can_have_exited() || !self.state().is_running()
+    }
+
+    /// Whether it [has exited](Details::has_exited), or its node does not publish that.
+    pub(crate) fn can_have_exited(&self) -> bool {
+        (self.details.as_ref()).is_none_or(|details| details.has_exited)
     }
 
     pub(crate) fn protection(&self) -> Option<&Protection> {

@@ -77,7 +77,7 @@ impl Node {
     }
 
     /// Whether its inventory has all changes that a command has announced.
-    fn has_current_inventory(&self) -> bool {
+    pub(crate) fn has_current_inventory(&self) -> bool {
         let has_synced = |engine: &Engine| engine.since.elapsed() >= SYNC_TIME;
         self.is(|info| info.capability() >= Capability::KEEPERS && !info.is_stopped)
             && self.engine.as_ref().is_some_and(has_synced)

@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::client::Service;
-use crate::cluster::{SimulatedCluster, wait};
+use crate::cluster::{NETWORK, SimulatedCluster, wait};
 
 fn web(version: &str) -> [Service; 1] {
     let mut service = Service::stateless("web", 6).restarting();
@@ -133,6 +133,22 @@ async fn a_deploy_and_a_command_cost_as_much_on_twelve_hosts_as_on_three() {
     );
     assert_eq!(small_exec, large_exec);
     assert!(sum(&large_exec) <= 6, "{large_exec:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_inspection_of_a_network_asks_only_the_entry_node_and_those_with_its_containers() {
+    let cluster = SimulatedCluster::with_hosts(5).await;
+    let (docker, line) = (cluster.docker(0), format!("GET /networks/{NETWORK}"));
+    docker
+        .up(&[Service::stateless("web", 2).on(3)])
+        .await
+        .unwrap();
+    wait(60).await;
+    let inspect = async {
+        assert_eq!(docker.send(&line).await.unwrap()["Name"], NETWORK);
+        assert!(cluster.hosts[3].engine.state().requests.contains(&line));
+    };
+    assert_eq!(sum(&requests(&cluster, inspect).await), 2);
 }
 
 #[tokio::test(start_paused = true)]

@@ -15,7 +15,7 @@ use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
 use crate::networks::{is_cluster_copy, wait_on};
 use crate::transport::requests::ReleaseKeepers;
-use crate::transport::{Engine, Request, Response, Site, proxy, response};
+use crate::transport::{Engine, Nodes, Request, Response, Site, proxy, response};
 
 /// Networks that each engine has for itself.
 const ON_EVERY_ENGINE: [&str; 4] = ["bridge", "host", "none", "docker_gwbridge"];
@@ -74,11 +74,16 @@ async fn list(site: &Site, mut request: Request) -> Result<Vec<Value>> {
     Ok(networks.filter(is_selected).collect())
 }
 
-/// Returns all copies of a cluster network, or else the network of a single engine. The entry
-/// node's copy is first, if that node has one.
-async fn find(site: &Site, reference: &str, mut request: Request) -> Result<Vec<(Engine, Value)>> {
+/// Returns the copies of a cluster network on these nodes, or else the network of a single engine.
+/// The entry node's copy is first, if that node has one.
+async fn find(
+    site: &Site,
+    nodes: &Nodes,
+    reference: &str,
+    mut request: Request,
+) -> Result<Vec<(Engine, Value)>> {
     request.path = format!("/networks/{}", name_of(site, reference));
-    let mut found = site.nodes().ask_all(&request).await?.found;
+    let mut found = nodes.ask_all(&request).await?.found;
     found.sort_by_key(|(engine, copy)| (!is_cluster_copy(copy), engine.node != site.local.node));
     match found.first() {
         None => return Err(Error::not_found(format!("network {reference} not found"))),
@@ -88,8 +93,25 @@ async fn find(site: &Site, reference: &str, mut request: Request) -> Result<Vec<
     Ok(found)
 }
 
+/// Same as [`find`] on all nodes, but can omit the copies without containers. Each `compose up` would otherwise ask all engines.
+async fn find_used(site: &Site, reference: &str, request: Request) -> Result<Vec<(Engine, Value)>> {
+    let (nodes, name) = (site.nodes(), name_of(site, reference));
+    if site.is_cluster_network(&name) {
+        let mut users = site.cluster.nodes_in_network(&name);
+        users.insert(site.local.node);
+        let users =
+            nodes.select(|node| users.contains(&node.address) || !node.has_current_inventory());
+        if let Ok(copies) = find(site, &users, reference, request.head()).await
+            && copies.iter().all(|(_, copy)| is_cluster_copy(copy))
+        {
+            return Ok(copies);
+        }
+    }
+    find(site, &nodes, reference, request).await
+}
+
 async fn inspect(site: &Site, reference: &str, request: Request) -> Result<Response> {
-    let copies = find(site, reference, request).await?.into_iter();
+    let copies = find_used(site, reference, request).await?.into_iter();
     let copies = copies.map(|(engine, copy)| {
         crate::networks::note_copy(&engine, &copy);
         copy
@@ -104,7 +126,7 @@ async fn inspect(site: &Site, reference: &str, request: Request) -> Result<Respo
 }
 
 async fn remove(site: &Site, reference: &str) -> Result<Response> {
-    let copies = find(site, reference, Request::get("")).await?;
+    let copies = find(site, &site.nodes(), reference, Request::get("")).await?;
     for (engine, copy) in &copies {
         if let Some((_, container)) = copy["Containers"].entries().next() {
             let (network, container) = (copy["Name"].text(), container["Name"].text());

@@ -2,11 +2,11 @@
 //!
 //! Both clusters run side by side and take turns, so that a change in the machine's speed affects them alike.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+use std::{array, fs};
 
 use arpanet_lab::IMAGE;
 
@@ -21,6 +21,8 @@ use crate::system::System;
 
 /// The numbers of hosts and of containers.
 pub(crate) const SIZES: [(u8, usize); 2] = [(3, 30), (12, 300)];
+const MAX_HOSTS: usize = SIZES[1].0 as usize;
+/// The longest interval at which an idle node sends requests to its engine.
 const IDLE_TIME: Duration = Duration::from_secs(60);
 /// The idle work is measured for this time before each round of deploys.
 const BASELINE_TIME: Duration = Duration::from_secs(12);
@@ -31,12 +33,15 @@ const DEPUTY_TIME: Duration = Duration::from_secs(65);
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 /// The containers that one command creates.
 const BATCH: usize = 30;
+/// The repetitions of `exec`, whose few requests would otherwise be lost among the probes.
+const EXECS: u16 = 50;
 
 /// What a job has needed on all hosts together.
 #[derive(Debug, Clone, Copy, Default)]
 struct Usage {
     engine_requests: f64,
-    agent_seconds: f64,
+    /// The processor time of each agent.
+    agent_seconds: [f64; MAX_HOSTS],
     /// The files of the lab are in memory, so this counts all calls of write(2), also those for other descriptors.
     written_megabytes: f64,
     duration: Duration,
@@ -45,13 +50,25 @@ struct Usage {
 impl Usage {
     /// Subtracts what the idle hosts need in the same time, for example to probe their engines and each other.
     fn beyond(self, idle: Self) -> Self {
-        let share = self.duration.div_duration_f64(idle.duration);
+        self.minus(idle, self.duration.div_duration_f64(idle.duration))
+    }
+
+    /// Subtracts a multiple of another usage. The duration stays.
+    fn minus(self, other: Self, factor: f64) -> Self {
         Self {
-            engine_requests: (self.engine_requests - idle.engine_requests * share).round(),
-            agent_seconds: self.agent_seconds - idle.agent_seconds * share,
-            written_megabytes: self.written_megabytes - idle.written_megabytes * share,
+            engine_requests: (self.engine_requests - other.engine_requests * factor).round(),
+            agent_seconds: array::from_fn(|host| {
+                self.agent_seconds[host] - other.agent_seconds[host] * factor
+            }),
+            written_megabytes: self.written_megabytes - other.written_megabytes * factor,
             duration: self.duration,
         }
+    }
+
+    /// Returns the processor time of the `count` agents that have needed the most.
+    fn seconds_of_busiest(mut self, count: usize) -> f64 {
+        self.agent_seconds.sort_by(f64::total_cmp);
+        self.agent_seconds.iter().rev().take(count).sum()
     }
 }
 
@@ -108,7 +125,7 @@ impl<'a> Meter<'a> {
                 .lines()
                 .filter(is_request)
                 .count() as f64;
-            total.agent_seconds += processor_seconds(agent)?;
+            total.agent_seconds[usize::from(host - 1)] = processor_seconds(agent)?;
             let counters = fs::read_to_string(agent.join("io"))?;
             let written = counters
                 .lines()
@@ -122,12 +139,9 @@ impl<'a> Meter<'a> {
         let (started, before) = (Instant::now(), self.read()?);
         job()?;
         let duration = started.elapsed();
-        let after = self.read()?;
         Ok(Usage {
-            engine_requests: after.engine_requests - before.engine_requests,
-            agent_seconds: after.agent_seconds - before.agent_seconds,
-            written_megabytes: after.written_megabytes - before.written_megabytes,
             duration,
+            ..self.read()?.minus(before, 1.0)
         })
     }
 }
@@ -143,36 +157,66 @@ fn on_both<T>(
 }
 
 /// Measures both clusters at the same time.
-fn measure_idle([small, large]: &Meters<'_>, time: Duration) -> Outcome<[Usage; 2]> {
+fn measure_both(
+    [small, large]: &Meters<'_>,
+    job: impl FnOnce() -> Outcome<()>,
+) -> Outcome<[Usage; 2]> {
     let mut of_large = Usage::default();
-    let of_small = small.measure(|| {
-        of_large = large.measure(|| {
-            sleep(time);
-            Ok(())
-        })?;
-        Ok(())
-    })?;
+    let of_small = small.measure(|| large.measure(job).map(|usage| of_large = usage))?;
     Ok([of_small, of_large])
 }
 
-/// Creates the service, and replaces its replicas once per round. Returns what each round has needed beyond the idle work.
+fn measure_idle(meters: &Meters<'_>, time: Duration) -> Outcome<[Usage; 2]> {
+    measure_both(meters, || {
+        sleep(time);
+        Ok(())
+    })
+}
+
+/// Repeats a round, and returns the row with its mean number of requests beyond those of an `idle` minute.
+///
+/// Idle nodes send some requests in a burst once per minute. So the count runs for whole minutes, which have a known number of bursts.
+fn count_requests(
+    meters: &Meters<'_>,
+    job: &str,
+    rounds: u16,
+    idle: [Usage; 2],
+    round: impl FnMut(u16) -> Outcome<()>,
+) -> Outcome<Row> {
+    let used = measure_both(meters, || {
+        let started = Instant::now();
+        (1..=rounds).try_for_each(round)?;
+        let minutes = started.elapsed().div_duration_f64(IDLE_TIME);
+        sleep(IDLE_TIME.mul_f64(minutes.ceil() - minutes));
+        Ok(())
+    })?;
+    let mean = |size: usize| used[size].beyond(idle[size]).engine_requests / f64::from(rounds);
+    let title = format!("12 hosts: {job}, requests to engines");
+    Ok(Row::new(title, &[mean(1)]).compared_with("3 hosts", mean(0)))
+}
+
+/// Replaces the replicas of the running service once per round. Returns the rows with the costs beyond the idle work.
 fn measure_deploys(
     meters: &Meters<'_>,
+    job: &str,
     rounds: u16,
+    idle: [Usage; 2],
     deploy: impl Fn(&LabHosts, &str) -> Outcome<String>,
-) -> Outcome<Vec<[Usage; 2]>> {
-    let measure = |version: u16| {
-        on_both(meters, |meter| {
+) -> Outcome<Vec<Row>> {
+    let mut usages = Vec::new();
+    let requests = count_requests(meters, job, rounds, idle, |version| {
+        let baseline = measure_idle(meters, BASELINE_TIME)?;
+        let used = on_both(meters, |meter| {
             meter
                 .measure(|| deploy(meter.hosts, &version.to_string()).map(|_| sleep(SETTLING_TIME)))
-        })
-    };
-    measure(0)?;
-    let round = |version| {
-        let (idle, used) = (measure_idle(meters, BASELINE_TIME)?, measure(version)?);
-        Ok([0, 1].map(|size| used[size].beyond(idle[size])))
-    };
-    (1..=rounds).map(round).collect()
+        })?;
+        usages.push([0, 1].map(|size| used[size].beyond(baseline[size])));
+        Ok(())
+    })?;
+    let mut rows = vec![requests];
+    let costs = [SECONDS, SECONDS_OF_INVOLVED, SECONDS_OF_BUSIEST, MEGABYTES];
+    rows.extend(costs.map(|cost| compare_sizes(job, cost, &usages)));
+    Ok(rows)
 }
 
 /// Measures hosts of the [`SIZES`], and compares them.
@@ -186,27 +230,30 @@ pub(crate) fn measure(
         Meter::start(large, packages, SIZES[1].1)?,
     ];
     on_both(meters, |meter| meter.set_logging(true))?;
-    let deploys = measure_deploys(meters, rounds, |hosts, version| {
-        service::compose(hosts, version, "up -d")
-    })?;
-    // A probe of an engine can fall into the time of one command.
-    let exec = |meter: &Meter<'_>| {
-        meter.measure(|| run_client(meter.hosts, "docker exec deploy-web-1 true"))
-    };
-    let execs = (0..rounds)
-        .map(|_| on_both(meters, exec))
-        .collect::<Outcome<Vec<_>>>()?;
+    let up = |hosts: &LabHosts, version: &str| service::compose(hosts, version, "up -d");
+    on_both(meters, |meter| up(meter.hosts, "0"))?;
+    sleep(SETTLING_TIME);
+    let serving = measure_idle(meters, IDLE_TIME)?;
+    let mut rows = measure_deploys(meters, "deploy", rounds, serving, up)?;
+    let exec = |meter: &Meter<'_>| run_client(meter.hosts, "docker exec deploy-web-1 true");
+    rows.push(count_requests(meters, "`exec`", EXECS, serving, |_| {
+        on_both(meters, exec).map(drop)
+    })?);
     on_both(meters, |meter| service::compose(meter.hosts, "", "down"))?;
-    let applies = measure_deploys(meters, rounds, service::apply)?;
+
+    on_both(meters, |meter| service::apply(meter.hosts, "0"))?;
+    sleep(SETTLING_TIME);
+    rows.extend(measure_deploys(
+        meters,
+        "`apply`",
+        rounds,
+        serving,
+        service::apply,
+    )?);
     on_both(meters, |meter| service::remove(meter.hosts))?;
+
     sleep(SETTLING_TIME);
     let idle = measure_idle(meters, IDLE_TIME)?;
-
-    let mut rows = Vec::new();
-    for (job, usages) in [("deploy", deploys), ("`apply`", applies)] {
-        rows.extend([REQUESTS, SECONDS, MEGABYTES].map(|cost| compare_sizes(job, cost, &usages)));
-    }
-    rows.push(compare_sizes("`exec`", REQUESTS, &execs));
     rows.push(compare_sizes("idle minute", SECONDS, &[idle]));
     rows.extend(measure_failover(meters, idle[1])?);
     Ok(rows)
@@ -214,9 +261,15 @@ pub(crate) fn measure(
 
 /// A title, and the part of a usage that it stands for.
 type Cost = (&'static str, fn(&Usage) -> f64);
-const REQUESTS: Cost = ("requests to engines", |usage| usage.engine_requests);
 const SECONDS: Cost = ("processor time of the agents, s", |usage| {
-    usage.agent_seconds
+    usage.agent_seconds.iter().sum()
+});
+/// A deploy involves at most the entry node and one node for each replica.
+const SECONDS_OF_INVOLVED: Cost = ("processor time of the seven busiest agents, s", |usage| {
+    usage.seconds_of_busiest(service::REPLICAS + 1)
+});
+const SECONDS_OF_BUSIEST: Cost = ("processor time of the busiest agent, s", |usage| {
+    usage.seconds_of_busiest(1)
 });
 const MEGABYTES: Cost = ("written by the agents, MB", |usage| usage.written_megabytes);
 

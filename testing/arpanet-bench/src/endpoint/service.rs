@@ -21,7 +21,7 @@ const ENTER: &str = concat!(
 );
 const IMAGE: &str = "deploy-web";
 /// As in `compose.yaml`.
-const REPLICAS: usize = 6;
+pub(super) const REPLICAS: usize = 6;
 const PUBLIC_PORT: u16 = 8080;
 pub(super) const SERVICE: &str = "web";
 /// A request fails if its connection or its response takes longer.

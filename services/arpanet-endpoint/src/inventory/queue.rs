@@ -114,7 +114,7 @@ impl Queue {
         changes
     }
 
-    /// Drops the events of containers that are about to be read anyway, unless they have more than that reading.
+    /// Drops the events of containers that are about to be read anyway. Keeps those that need an inspection, or report a stop or a removal.
     pub(super) fn skip(&self, ids: &BTreeSet<String>) {
         let changes = &mut *self.changes.lock();
         for id in ids {

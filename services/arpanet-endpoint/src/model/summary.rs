@@ -116,7 +116,7 @@ impl ContainerSummary {
         self.can_have_exited() || !self.state().is_running()
     }
 
-    /// Whether it [has exited](Details::has_exited), or its node does not publish that.
+    /// Whether the container [has exited](Details::has_exited). Also true if its node is too old to publish that.
     pub(crate) fn can_have_exited(&self) -> bool {
         (self.details.as_ref()).is_none_or(|details| details.has_exited)
     }

@@ -430,7 +430,7 @@ pub trait Overlay: fmt::Debug + Send + Sync + 'static {
 
     /// Passes an address on from the `earlier` name of a container to its current one. A second call does nothing.
     ///
-    /// The address works without interruption, except in the default implementation.
+    /// The address works without interruption, except in the default implementation. If it is attached to another namespace, it moves.
     ///
     /// # Errors
     /// Those of [`attach`](Overlay::attach).

@@ -26,11 +26,10 @@ fn renamed_containers_keep_their_networks() {
     };
     lab.docker_run_idle("node1", "old", "--network front");
     ping("node2", "front", "old");
+    // These change if the link is replaced, or is down for a moment.
     let interface = |name| {
-        lab.docker(
-            "node1",
-            &format!("exec {name} cat /sys/class/net/eth0/ifindex"),
-        )
+        let files = "/sys/class/net/eth0/ifindex /sys/class/net/eth0/carrier_changes";
+        lab.docker("node1", &format!("exec {name} cat {files}"))
     };
     let original = interface("old");
     lab.docker("node1", "rename old renamed");
@@ -38,10 +37,12 @@ fn renamed_containers_keep_their_networks() {
     assert_eq!(interface("renamed"), original);
     lab.docker("node1", "restart -t 0 renamed");
     ping("node2", "front", "renamed");
+    let restarted = interface("renamed");
     lab.kill_agent("node1");
     lab.docker("node1", "rename renamed old");
     lab.arpanet2("node1", "start");
     connect_back("old");
+    assert_eq!(interface("old"), restarted);
     lab.docker("node1", "rename old previous");
     lab.docker_run_idle("node1", "old", "--network front");
     connect_back("old");

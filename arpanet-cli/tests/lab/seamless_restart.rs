@@ -241,3 +241,35 @@ fn the_second_release_starts_in_place_of_the_next_agent() {
         lab.run("node1", &format!("{BINARY} start"));
     }
 }
+
+#[arpanet_live::needs(docker)]
+#[test]
+fn former_addresses_stay_redirected_if_the_engine_responds_late() {
+    const RULE: &str = "ip daddr 10.3.9.1 dnat to 10.3.9.2";
+    let lab = TestLab::start_with_docker(1);
+    lab.create_cluster();
+    let labels = "-l arpanet.ip=10.3.9.2/16 -l arpanet.placement.addresses=10.3.9.1/16";
+    lab.docker_run_idle("node1", "successor", labels);
+    lab.docker_run_idle("node1", "client", "-l arpanet.ip=10.3.9.3/16");
+    let client = lab.docker("node1", "inspect -f {{.State.Pid}} client");
+    let nft = |arguments: &str| {
+        let script = format!("setsid nsenter -n -t {client} nft {arguments}");
+        lab.shell("node1", &script)
+    };
+    wait_for_text(RULE, || nft("list ruleset"));
+    nft("monitor >/run/changes 2>&1 </dev/null &");
+    let changes = || lab.try_run("node1", "cat /run/changes").out;
+    wait_for_text("marker", || {
+        nft("'add table marker; delete table marker'");
+        changes()
+    });
+
+    lab.shell("node1", "kill -STOP $(cat /run/docker.pid)");
+    lab.restart_agent("node1");
+    lab.shell("node1", "kill -CONT $(cat /run/docker.pid)");
+    wait_for_text(RULE, changes);
+    let changes = changes();
+    let mut transactions = changes.split("# new generation");
+    let first = transactions.find(|text| text.contains("arpanet2-redirects"));
+    assert!(first.unwrap().contains(RULE), "{changes}");
+}

@@ -43,7 +43,7 @@ impl ContainerRun {
 }
 
 /// Returns the namespace of a container that can be attached.
-pub(super) fn active_namespace(container: &Container) -> Option<&NetNamespace> {
+pub(crate) fn active_namespace(container: &Container) -> Option<&NetNamespace> {
     let has_exited = matches!(container.state, ContainerState::Exited { .. });
     container.namespace.as_ref().filter(|_| !has_exited)
 }

@@ -19,7 +19,7 @@ mod subnets;
 
 pub(super) use self::allocator::AllocatorState;
 pub(super) use self::fixed_addresses::{FIXED_PREFIX, FixedAddresses};
-pub(super) use self::local_claims::{ClaimState, LOGICAL_TIME_LABEL};
+pub(super) use self::local_claims::{ClaimState, LOGICAL_TIME_LABEL, active_namespace};
 pub(super) use self::overrides::{ADDRESSES_LABEL, AddressOverrides, effective_addresses};
 pub use self::preferences::AddressPreference;
 pub(super) use self::reservations::{is_reservation, reservation_key};

@@ -11,8 +11,10 @@ use tokio::task::JoinSet;
 use super::writes::{Subject, Writes};
 use super::{AppliedState, ReconcileReport, desired_state};
 use crate::cluster::NodeInner;
+use crate::cluster::ipam::{active_namespace, effective_addresses};
+use crate::cluster::node_view::NodeView;
 use crate::discovery::{Health, Instance, Selector};
-use crate::overlay::AttachAddr;
+use crate::overlay::{AttachAddr, Attachment};
 use crate::task::JoinSetExt;
 use crate::watch::Change;
 use crate::{ContainerName, InstanceId, NodeAddr, Result};
@@ -38,7 +40,47 @@ fn adopted_instances(
         .collect()
 }
 
+impl NodeView {
+    /// Returns the attachments that the running containers need, by their addresses. Containers in conflict share an address.
+    fn needed_attachments(&self) -> BTreeMap<AttachAddr, Vec<Attachment>> {
+        let mut needed = BTreeMap::<_, Vec<_>>::new();
+        for (name, container) in self.containers.iter() {
+            let Some(namespace) = active_namespace(container) else {
+                continue;
+            };
+            let addrs = effective_addresses(&container.spec).into_iter();
+            let addrs = addrs.map(|(addr, _)| AttachAddr::Application(addr));
+            for addr in addrs.chain(container.spec.plugin.map(AttachAddr::Plugin)) {
+                let attachment = Attachment::new(name.clone(), namespace.clone(), addr);
+                needed.entry(addr).or_default().push(attachment);
+            }
+        }
+        needed
+    }
+}
+
 impl NodeInner {
+    /// Applies the renamings that the earlier process has missed, for example in a deploy.
+    ///
+    /// Such a container would otherwise count as new. Its link would go down for a moment, and its health would begin as starting.
+    pub(super) async fn rename_adopted(
+        &self,
+        applied: &mut AppliedState,
+        report: &mut ReconcileReport,
+    ) {
+        if !self.overlay.capabilities().redirects {
+            return;
+        }
+        let needed = self.view().needed_attachments();
+        for (earlier, addr) in applied.adopted_attachments() {
+            if let Some([attachment]) = needed.get(&addr).map(Vec::as_slice)
+                && attachment.container != earlier
+            {
+                report.add_result(self.reattach_address(applied, &earlier, attachment).await);
+            }
+        }
+    }
+
     /// Publishes the claims and instances of attached containers again.
     ///
     /// Other nodes need the claims to route packets, and discovery removes instances that are not renewed.

@@ -32,6 +32,7 @@ impl NodeInner {
         if !containers_known {
             self.republish_adopted(applied, report).await;
         } else if !std::mem::replace(&mut applied.containers_were_known, true) {
+            self.rename_adopted(applied, report).await;
             let names = self.view().containers.keys().cloned().collect();
             self.update_monitored_containers(applied, &names);
             self.wait_for_first_results().await;
@@ -186,7 +187,12 @@ impl NodeInner {
                 namespace == Some(&it.namespace) && it.attach_addrs().any(|addr| addr == key.1)
             });
             let result = match renamed.filter(|_| self.overlay.capabilities().redirects) {
-                Some(container) => self.reattach_address(applied, &key, container).await,
+                Some(DesiredContainer {
+                    name, namespace, ..
+                }) => {
+                    let attachment = Attachment::new(name.clone(), namespace.clone(), key.1);
+                    self.reattach_address(applied, &key.0, &attachment).await
+                }
                 None => self.detach_address(applied, &key).await,
             };
             if let Err(error) = result {
@@ -199,19 +205,19 @@ impl NodeInner {
         });
     }
 
-    async fn reattach_address(
+    /// Passes an address on from the `earlier` name of a container. An adopted address stays adopted.
+    pub(super) async fn reattach_address(
         &self,
         applied: &mut AppliedState,
-        key: &(ContainerName, AttachAddr),
-        container: &DesiredContainer,
+        earlier: &ContainerName,
+        attachment: &Attachment,
     ) -> Result<()> {
-        let (name, namespace) = (container.name.clone(), container.namespace.clone());
-        let attachment = Attachment::new(name.clone(), namespace.clone(), key.1);
-        applied.attached.insert((name.clone(), key.1), None);
-        self.overlay.reattach(&key.0, &attachment).await?;
-        applied.attached.remove(key);
-        applied.attached.insert((name, key.1), Some(namespace));
-        self.resolvers.rename(&key.0, &container.name);
+        let (name, addr) = (&attachment.container, attachment.addr);
+        applied.attached.insert((name.clone(), addr), None);
+        self.overlay.reattach(earlier, attachment).await?;
+        let namespace = applied.attached.remove(&(earlier.clone(), addr)).flatten();
+        applied.attached.insert((name.clone(), addr), namespace);
+        self.resolvers.rename(earlier, name);
         Ok(())
     }
 

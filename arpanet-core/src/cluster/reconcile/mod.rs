@@ -151,8 +151,7 @@ impl NodeInner {
         self.reconcile_containers(&mut applied, &mut report).await;
         self.reconcile_ingress(&mut applied, &mut report, Replacement::default())
             .await;
-        self.reconcile_redirects(&mut applied.redirects, &mut report)
-            .await;
+        self.reconcile_redirects(&mut applied, &mut report).await;
         self.publish_shared_records(&mut applied.shared, &mut report)
             .await;
         report

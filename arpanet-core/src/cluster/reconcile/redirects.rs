@@ -5,14 +5,15 @@ use std::mem::take;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::ReconcileReport;
+use super::{AppliedState, ReconcileReport};
 use crate::cluster::NodeInner;
 use crate::cluster::ipam::is_reservation;
 use crate::cluster::node_view::NodeView;
 use crate::replacement::Suffix;
-use crate::{AppAddr, Claim};
+use crate::{AppAddr, Claim, NodeAddr};
 
 /// Time for which a redirect outlasts its claim. The claims of a restarting agent can be missing for some seconds.
 const LINGER_TIME: Duration = Duration::from_secs(30);
@@ -52,6 +53,21 @@ impl NodeView {
         self.started_at.is_none_or(|at| at.elapsed() < START_TIME)
             && (self.roster.holders()).any(|it| self.records.node_record(it.node).is_none())
     }
+
+    /// Whether discovery has not reported one of this node's `published` claims yet. Its earlier version can lack the former addresses.
+    fn lacks_own_claims(
+        &self,
+        local_node: NodeAddr,
+        published: &BTreeMap<String, Option<Bytes>>,
+    ) -> bool {
+        published.iter().any(|(key, value)| {
+            let reported = self
+                .records
+                .get(local_node, key)
+                .map(|record| &record.value);
+            value.is_some() && reported != value.as_ref()
+        })
+    }
 }
 
 impl NodeInner {
@@ -64,16 +80,21 @@ impl NodeInner {
 
     pub(super) async fn reconcile_redirects(
         &self,
-        applied: &mut AppliedRedirects,
+        applied: &mut AppliedState,
         report: &mut ReconcileReport,
     ) {
         if !self.overlay.capabilities().redirects {
             return;
         }
+        let (claims, applied) = (&applied.claims, &mut applied.redirects);
         let was_empty = applied.entries.is_empty();
         {
             let view = &mut *self.view();
-            if !applied.is_current && (view.lacks_records() || !view.containers_known) {
+            if !applied.is_current
+                && (!view.containers_known
+                    || view.lacks_records()
+                    || view.lacks_own_claims(self.addr, claims))
+            {
                 report.needs_retry |= view.containers_known;
                 return;
             }

@@ -278,6 +278,27 @@ async fn a_restarted_agent_keeps_only_healthy_instances_in_lookups() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_container_that_is_renamed_during_a_restart_of_its_agent_stays_healthy() {
+    let (world, nodes) = World::with_clusters(2).await;
+    start_web(&world, "0.2", "earlier", check("http:/"));
+    wait_for_count(&world, "0.1", 1).await;
+    world.kill_agent("0.2");
+    world.rename_external("0.2", &name("earlier"), &name("later"));
+    let watch = nodes[0].discovery().watch(Selector::All).await.unwrap();
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    tokio::spawn(record_health(watch, Arc::clone(&seen)));
+    let cluster = world.cluster("0.2");
+    cluster.resume(stored(&world, "0.2")).await.unwrap();
+    world.settle().await;
+    let seen = seen.lock().unwrap();
+    let of_later = seen
+        .iter()
+        .filter(|(id, _)| id.as_str().contains(":later:"));
+    let of_later = Vec::from_iter(of_later.map(|(_, health)| *health));
+    assert_eq!(of_later, [Health::Passing]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_a_prober_network_checks_fail_with_a_reason() {
     let world = World::new(1);
     let builder = builder(&world, "0.1").runtime(Arc::new(world.runtime("0.1")));

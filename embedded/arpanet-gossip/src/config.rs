@@ -38,7 +38,7 @@ pub struct GossipConfig {
     pub admission_timeout_ms: u32,
     /// Time that a key rotation waits for acknowledgements. Must exceed the time in which a failure is detected.
     pub key_rotation_timeout_ms: u32,
-    /// Time in which a restarted node can republish its records. Records that it does not republish are removed
+    /// Time in which a restarted node must republish the next of its earlier records. The remaining ones are removed
     /// afterwards.
     pub republish_timeout_ms: u32,
     /// Age of a tombstone at which its owner replaces all tombstones by an inventory of its live records.

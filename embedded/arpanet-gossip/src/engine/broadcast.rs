@@ -17,6 +17,32 @@ const MAX_RETRIES: u32 = 5;
 /// Concurrent broadcasts. The oldest ones beyond this limit are left to anti-entropy.
 const MAX_BROADCASTS: usize = 4_096;
 
+/// The shortest delay between two attempts of a push.
+///
+/// A distant or busy member acknowledges later than [`FIRST_RETRY_DELAY`], and would get each push several times. Its repeated
+/// acknowledgements show that, and raise the delay. A lost datagram causes none, so losses are still repaired quickly.
+#[derive(Debug)]
+pub(super) struct PushDelay(Duration);
+
+impl PushDelay {
+    /// Leaves time for three retries before a write returns.
+    const MAX: Duration = Duration::from_millis(160);
+
+    pub(super) const fn new() -> Self {
+        Self(FIRST_RETRY_DELAY)
+    }
+
+    fn raise(&mut self) {
+        self.0 = (self.0 * 3 / 2).min(Self::MAX);
+    }
+
+    /// Returns the delay for a new push. It halves within about 20 pushes, unless it is raised.
+    fn lower(&mut self) -> Duration {
+        self.0 = (self.0 * 31 / 32).max(FIRST_RETRY_DELAY);
+        self.0
+    }
+}
+
 #[derive(Debug, Clone)]
 pub(super) enum BroadcastPayload {
     Message(GossipMessage),
@@ -31,6 +57,7 @@ pub(super) struct Broadcast {
     payload: BroadcastPayload,
     unacknowledged: BTreeSet<NodeAddr>,
     retry_count: u32,
+    min_retry_delay: Duration,
     next_retry: Duration,
     /// When the operation finishes even if acknowledgements are missing.
     deadline: Duration,
@@ -76,6 +103,10 @@ impl GossipEngine {
             BroadcastPayload::Message(_) => self.config.admission_timeout_ms,
             BroadcastPayload::Key => self.config.key_rotation_timeout_ms,
         };
+        let min_retry_delay = match &payload {
+            BroadcastPayload::Message(GossipMessage::Push { .. }) => self.push_delay.lower(),
+            _ => FIRST_RETRY_DELAY,
+        };
         for node in &recipients {
             self.send_payload(*node, &payload, id);
         }
@@ -86,7 +117,8 @@ impl GossipEngine {
                 payload,
                 unacknowledged: recipients,
                 retry_count: 0,
-                next_retry: now + FIRST_RETRY_DELAY,
+                min_retry_delay,
+                next_retry: now + min_retry_delay,
                 deadline: now + ms(timeout_ms),
                 is_reported: false,
                 objection: None,
@@ -129,6 +161,10 @@ impl GossipEngine {
         now: Duration,
     ) {
         let objection = objection.and_then(|objection| self.check_objection(id, objection, now));
+        let is_awaited = |broadcast: &Broadcast| broadcast.unacknowledged.contains(&node);
+        if !self.broadcasts.get(&id).is_some_and(is_awaited) {
+            self.push_delay.raise();
+        }
         if let Some(broadcast) = self.broadcasts.get_mut(&id) {
             broadcast.unacknowledged.remove(&node);
             if objection.is_some() {
@@ -195,8 +231,8 @@ impl GossipEngine {
             return self.finish_broadcast(id, now);
         }
         broadcast.retry_count += 1;
-        broadcast.next_retry =
-            now + (FIRST_RETRY_DELAY * 2u32.pow(broadcast.retry_count.min(5))).min(MAX_RETRY_DELAY);
+        let delay = FIRST_RETRY_DELAY * 2u32.pow(broadcast.retry_count.min(5));
+        broadcast.next_retry = now + delay.clamp(broadcast.min_retry_delay, MAX_RETRY_DELAY);
         let targets: Vec<NodeAddr> = broadcast.unacknowledged.iter().copied().collect();
         let payload = broadcast.payload.clone();
         for node in targets {

@@ -62,7 +62,7 @@ use sha2::Sha256;
 use zeroize::Zeroizing;
 
 use self::anti_entropy::{QueuedSync, SyncScope, SyncSession};
-use self::broadcast::Broadcast;
+use self::broadcast::{Broadcast, PushDelay};
 use self::detours::Detour;
 use self::endpoints::{EndpointChange, MemberEndpoint};
 use self::incarnations::UnconfirmedUpdate;
@@ -249,6 +249,7 @@ pub struct GossipEngine {
     collects_writes: bool,
     open_push: Option<OpenPush>,
     broadcasts: BTreeMap<u64, Broadcast>,
+    push_delay: PushDelay,
     /// Living members that may have missed writes of this node, and the times of their next probes.
     lagging_peers: BTreeMap<NodeAddr, Duration>,
     gaps: BTreeMap<NodeAddr, (NodeAddr, Duration)>,
@@ -357,6 +358,7 @@ impl GossipEngine {
             collects_writes: false,
             open_push: None,
             broadcasts: BTreeMap::new(),
+            push_delay: PushDelay::new(),
             lagging_peers: BTreeMap::new(),
             gaps: BTreeMap::new(),
             accepted_proposals: BTreeMap::new(),

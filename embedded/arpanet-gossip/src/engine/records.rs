@@ -57,7 +57,17 @@ impl GossipEngine {
                 format!("a node can have at most {MAX_RECORDS_PER_NODE} records"),
             ));
         }
-        self.local_records.insert(key.to_owned(), value.clone());
+        let is_first_write = self
+            .local_records
+            .insert(key.to_owned(), value.clone())
+            .is_none();
+        // Each write waits for the slowest member, so a restarted node can need a long time for all its records.
+        if let Some(deadline) = &mut self.republish_deadline
+            && is_first_write
+            && self.store.get(self.local_node, key).is_some()
+        {
+            *deadline = now + ms(self.config.republish_timeout_ms);
+        }
         let delta = self.write_local_record(key, Some(value), now);
         Ok(self.push(delta, now))
     }

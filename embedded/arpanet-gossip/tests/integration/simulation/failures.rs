@@ -228,6 +228,30 @@ fn removes_records_not_republished_after_a_restart() {
 }
 
 #[test]
+fn keeps_the_records_of_a_restarted_node_while_it_republishes_them() {
+    let (mut world, keys) = (GossipWorld::with_joined(2, 3), ["a", "b", "c", "d"]);
+    for key in keys.into_iter().chain(["left"]) {
+        world.publish(2, key, "1");
+    }
+    world.wait_until_alive_with_record(secs(2), 2, "left", "1");
+    world.kill(2);
+    world.restart(2);
+    world.wait_until_ready(secs(2), 2);
+    for key in keys {
+        world.run(secs(1));
+        assert!(world.is_replicated(2, key, "1"), "{key}");
+        world.publish(2, key, "1");
+    }
+    // Other writes do not postpone the removal.
+    for value in ["2", "3", "4"] {
+        world.publish(2, "a", value);
+        world.publish(2, &format!("new-{value}"), value);
+        world.run(secs(1));
+    }
+    assert!(world.record(1, 2, "left").is_none());
+}
+
+#[test]
 fn a_node_that_left_is_not_reported_down() {
     let mut world = GossipWorld::with_roster(9, 4, ms(1));
     world.publish(2, "web", "1");

@@ -22,6 +22,32 @@ fn replicates_a_change_within_ten_milliseconds() {
 }
 
 #[test]
+fn the_delay_of_retries_follows_the_round_trip_time() {
+    let mut world = GossipWorld::connected(1, 2);
+    let datagrams_of_hundred_writes = |world: &mut GossipWorld| {
+        let before = world.engine(1).traffic().changes.datagrams;
+        for value in 0..100 {
+            world.publish(1, "web", &value.to_string());
+            world.run(ms(300));
+        }
+        world.engine(1).traffic().changes.datagrams - before
+    };
+    world.delay = (ms(45), ms(50));
+    let datagrams = datagrams_of_hundred_writes(&mut world);
+    assert!(datagrams <= 120, "{datagrams}");
+    world.delay = (ms(1), ms(2));
+    assert_eq!(datagrams_of_hundred_writes(&mut world), 100);
+
+    world.cut(1, 2);
+    world.publish(1, "web", "lost");
+    world.run(ms(10));
+    assert!(!world.is_replicated(1, "web", "lost"));
+    world.heal();
+    world.run(ms(20));
+    assert!(world.is_replicated(1, "web", "lost"));
+}
+
+#[test]
 fn twenty_five_joined_nodes_converge_within_a_second() {
     let mut world = GossipWorld::with_joined(1, 25);
     world.wait_until_all_alive(secs(1));

@@ -14,7 +14,7 @@ use arpanet_core::task::JoinSetExt;
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{ContainerName, Error, ErrorKind, Result, Runtime};
 use arpanet_dns::DnsServer;
-use arpanet_netlink::{ChangeMonitor, Namespace, Netlink};
+use arpanet_netlink::{ChangeMonitor, Namespace, Netlink, is_docker_veth};
 use socket2::{SockRef, Socket};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -75,7 +75,8 @@ impl BridgeDns {
     async fn follow_engine(&mut self) -> Result<()> {
         let mut containers = self.runtime.watch().await?;
         let namespace = Namespace::current()?;
-        let (host, mut link_changes) = (namespace.netlink()?, namespace.monitor()?);
+        let host = namespace.netlink()?;
+        let mut link_changes = namespace.monitor()?.ignoring(is_docker_veth);
         loop {
             let is_done = match self.serve_bridge(&host).await {
                 Ok(is_done) => is_done,

@@ -79,12 +79,22 @@ pub struct Link {
     pub alias: Option<String>,
 }
 
+/// Whether a link has a name that Docker generates for the veth pair between a bridge and a container.
+#[must_use]
+pub fn is_docker_veth(name: &str) -> bool {
+    let digits = name.strip_prefix("veth").unwrap_or_default();
+    digits.len() == 7 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
+}
+
 /// Iterates over the bridges whose ports all lead to other network namespaces, such as those of Docker.
 pub fn container_bridges<'a>(
     links: impl Iterator<Item = &'a Link> + Clone,
 ) -> impl Iterator<Item = &'a Link> {
-    let leads_to_container =
-        |port: &Link| port.kind.as_deref() == Some("veth") && port.peer_in_other_namespace;
+    // While a container starts or stops, Docker has both ends of its pair on the host.
+    let leads_to_container = |port: &Link| {
+        port.kind.as_deref() == Some("veth")
+            && (port.peer_in_other_namespace || is_docker_veth(&port.name))
+    };
     links.clone().filter(move |bridge| {
         let mut ports = links.clone().filter(|it| it.master == Some(bridge.index));
         bridge.kind.as_deref() == Some("bridge") && ports.all(leads_to_container)

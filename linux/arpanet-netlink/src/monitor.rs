@@ -9,6 +9,7 @@ use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket};
 
 use crate::Namespace;
 use crate::error::{IoContext, system_error};
+use crate::notification_filter::NotificationFilter;
 
 /// The rtnetlink(7) groups whose notifications are received.
 const GROUPS: [MulticastGroup; 4] = [
@@ -18,10 +19,14 @@ const GROUPS: [MulticastGroup; 4] = [
     MulticastGroup::Ipv4Rule,
 ];
 
+/// The kernel truncates longer datagrams, which then count as a change.
+const MAX_DATAGRAM_BYTES: usize = 8192;
+
 /// A subscription to changes in one network namespace.
 pub struct ChangeMonitor {
     namespace: Namespace,
     socket: TokioSocket,
+    filter: Option<NotificationFilter>,
 }
 
 impl Namespace {
@@ -65,33 +70,52 @@ impl Namespace {
         Ok(ChangeMonitor {
             namespace: self.clone(),
             socket,
+            filter: None,
         })
     }
 }
 
 impl ChangeMonitor {
+    /// Ignores the links whose names `is_ignored` selects, or the rules in such tables of nftables. A second call replaces the first.
+    ///
+    /// Changes of a link's addresses and routes are still reported. A change of other links can be left out if no field of [`Link`](crate::Link) shows it.
+    #[must_use]
+    pub fn ignoring(mut self, is_ignored: fn(&str) -> bool) -> Self {
+        self.filter = Some(NotificationFilter::new(is_ignored));
+        self
+    }
+
     /// Waits for a change since the subscription or the last call. One call can cover many changes. Cancelling it loses none.
     ///
     /// # Errors
     /// Errors of the socket.
     pub async fn changed(&mut self) -> Result<()> {
-        // The content is not used, so the kernel may truncate it.
-        let mut message = [0; 16];
-        let received = self.socket.recv(&mut message.as_mut_slice()).await;
-        match received {
-            // `ENOBUFS`: the socket's buffer was full, and notifications were lost.
-            Err(error) if error.raw_os_error() != Some(libc::ENOBUFS) => {
-                let message = "can't receive network changes";
-                return Err(system_error("monitor", message, error));
+        let (mut datagram, mut has_changed) = (Vec::with_capacity(MAX_DATAGRAM_BYTES), false);
+        loop {
+            datagram.clear();
+            let received = match has_changed {
+                false => self.socket.recv(&mut datagram).await,
+                true => self
+                    .socket
+                    .socket_ref()
+                    .recv(&mut datagram, libc::MSG_DONTWAIT)
+                    .map(drop),
+            };
+            match received {
+                Ok(()) => {}
+                // The socket's buffer was full, and notifications were lost. The datagram is empty.
+                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {}
+                Err(_) if has_changed => return Ok(()),
+                Err(error) => {
+                    let message = "can't receive network changes";
+                    return Err(system_error("monitor", message, error));
+                }
             }
-            _ => {}
+            has_changed |= self
+                .filter
+                .as_mut()
+                .is_none_or(|filter| filter.passes(&datagram));
         }
-        let socket = self.socket.socket_ref();
-        while socket
-            .recv(&mut message.as_mut_slice(), libc::MSG_DONTWAIT)
-            .is_ok()
-        {}
-        Ok(())
     }
 }
 

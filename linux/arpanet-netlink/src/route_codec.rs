@@ -50,7 +50,7 @@ impl NetlinkMessageCodec for RouteCodec {
 }
 
 /// Removes the first message if it describes a link, and returns it with only the attributes that are read.
-fn take_link(datagram: &mut BytesMut) -> Option<BytesMut> {
+pub(crate) fn take_link(datagram: &mut BytesMut) -> Option<BytesMut> {
     let header = NetlinkBuffer::new_checked(&datagram[..]).ok()?;
     let length = header.length() as usize;
     if header.message_type() != libc::RTM_NEWLINK || length < HEADER_BYTES {

@@ -4,11 +4,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arpanet_core::task::spawn_boxed;
-use arpanet_netlink::ChangeMonitor;
+use arpanet_netlink::{ChangeMonitor, is_docker_veth};
 use futures_util::future::OptionFuture;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
+use crate::container_links::is_container_link;
 use crate::lost_addresses;
 use crate::path_mtu::probe_paths;
 use crate::peer_monitor::PING_INTERVAL;
@@ -87,15 +88,17 @@ async fn repair_host<S: RunningTransport>(transport: Weak<S>) {
     let Some(host) = transport.upgrade().map(host) else {
         return;
     };
+    // A check reads the links of all containers. So the links and the rule that Docker adds for each container must not cause one.
     let mut changes = match host.monitor() {
-        Ok(changes) => changes,
+        Ok(changes) => changes.ignoring(|link| is_docker_veth(link) || is_container_link(link)),
         Err(error) => {
             tracing::warn!(%error, "changes to the host's network can't be monitored; removed routes and rules are not restored");
             return;
         }
     };
     // The router reports a kernel without nftables.
-    let mut firewall = host.monitor_nftables().ok();
+    let firewall = host.monitor_nftables().ok();
+    let mut firewall = firewall.map(|changes| changes.ignoring(|table| table == "raw"));
     loop {
         let start = Instant::now();
         let result = match transport.upgrade() {

@@ -2,10 +2,14 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, UdpSocket};
+use std::process::Command;
 use std::time::Duration;
 
 use arpanet_core::ErrorKind;
-use arpanet_netlink::{MacAddr, Namespace, Netlink, Route, Rule, RuleAction, TABLE_LOCAL, VethEnd};
+use arpanet_netlink::{
+    ChangeMonitor, MacAddr, Namespace, Netlink, Route, Rule, RuleAction, TABLE_LOCAL, VethEnd,
+    container_bridges, is_docker_veth,
+};
 use ipnet::Ipv4Net;
 
 const TTL: &str = "net.ipv4.ip_default_ttl";
@@ -350,4 +354,59 @@ async fn monitor_reports_changes_and_ignores_reads() {
         unexpected.await.is_err(),
         "reads must not cause notifications"
     );
+}
+
+/// Whether a monitor reports a change within some milliseconds.
+async fn reports_within(monitor: &mut ChangeMonitor, milliseconds: u64) -> bool {
+    let limit = Duration::from_millis(milliseconds);
+    let changed = tokio::time::timeout(limit, monitor.changed()).await;
+    changed.map(Result::unwrap).is_ok()
+}
+
+#[arpanet_live::needs(root)]
+#[tokio::test]
+async fn a_starting_container_changes_nothing_about_its_bridge() {
+    let namespace = Namespace::create().unwrap();
+    let netlink = namespace.netlink().unwrap();
+    let mut monitor = namespace.monitor().unwrap().ignoring(is_docker_veth);
+    // A bridge takes the lowest address of its ports.
+    let end = |name: &str| VethEnd::new(name, &namespace).mac(MacAddr::new([2, 0, 0, 0, 0, 1]));
+    let add_port = async |name: &str, peer: &str| {
+        netlink.add_veth(&end(name), &end(peer)).await.unwrap();
+        netlink.set_master(name, Some("docker0")).await.unwrap();
+        container_bridges(netlink.links().await.unwrap().iter()).count()
+    };
+    netlink.add_bridge("docker0").await.unwrap();
+    assert_eq!(add_port("veth000000a", "veth000000b").await, 1);
+    assert!(reports_within(&mut monitor, 20_000).await);
+
+    assert_eq!(add_port("veth000000c", "veth000000d").await, 1);
+    netlink.delete_link("veth000000c").await.unwrap();
+    assert!(!reports_within(&mut monitor, 20).await);
+
+    netlink.set_mtu("docker0", 1400).await.unwrap();
+    assert!(reports_within(&mut monitor, 20_000).await);
+    assert_eq!(add_port("veth-lan", "veth-wan").await, 0);
+    assert!(reports_within(&mut monitor, 20_000).await);
+}
+
+#[arpanet_live::needs(root)]
+#[tokio::test]
+async fn monitor_ignores_only_the_rules_of_the_selected_tables() {
+    let namespace = Namespace::create().unwrap();
+    let nft = |command: String| {
+        let status = namespace.run(|| Command::new("nft").arg(command).status());
+        assert!(status.unwrap().unwrap().success());
+    };
+    for table in ["raw", "filter"] {
+        nft(format!("add table {table}; add chain {table} first"));
+    }
+    let monitor = namespace.monitor_nftables().unwrap();
+    let mut monitor = monitor.ignoring(|table| table == "raw");
+    let add_rule = |table| format!("add rule {table} first accept;");
+    nft(add_rule("raw"));
+    nft("flush table raw".to_owned());
+    assert!(!reports_within(&mut monitor, 20).await);
+    nft(add_rule("raw") + &add_rule("filter"));
+    assert!(reports_within(&mut monitor, 20_000).await);
 }

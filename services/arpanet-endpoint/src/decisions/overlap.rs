@@ -91,7 +91,7 @@ impl Succession {
         let (mut members, mut replicas, mut serving) = (Vec::new(), 0, Vec::new());
         for node in survey.nodes.iter() {
             let is_reachable = node.engine.is_some() && !survey.is_unreachable(node.address);
-            let of_service = node.containers().filter(|known| known.unit() == service);
+            let of_service = node.containers().filter(|known| known.is_in_unit(&service));
             for known in of_service.filter(|known| !survey.removals.covers(*known)) {
                 members.push(known);
                 replicas += usize::from(known.is_serving());

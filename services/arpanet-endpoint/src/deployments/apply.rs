@@ -253,7 +253,7 @@ impl Call {
         let (service, removals) = (self.template.service(), inventories.removals());
         let is_original = |known: &&ContainerSummary| {
             global::is_original(*known)
-                && known.unit() == service
+                && known.is_in_unit(&service)
                 && known.place() == Place::Current
                 && !removals.covers(*known)
         };
@@ -280,7 +280,7 @@ impl Call {
     async fn take_turn_in_group(&self, goal: Goal<'_>) -> Result<Option<Lease>> {
         let (inventories, service) = (&self.services.inventories, self.template.service());
         let group = ServiceId::group(self.template.replica(1, goal.revision).labels(), "");
-        let is_own = |known: &ContainerSummary| known.unit() == service;
+        let is_own = |known: &ContainerSummary| known.is_in_unit(&service);
         let is_outdated = |known: &ContainerSummary| {
             is_own(known) && known.labels().get(label::REVISION) != goal.revision
         };

@@ -61,7 +61,7 @@ impl Follower {
     fn containers(&self) -> BTreeSet<String> {
         let (nodes, removals) = (self.inventories.site.nodes(), self.inventories.removals());
         let members = nodes.containers().filter(|known| {
-            known.unit() == self.service
+            known.is_in_unit(&self.service)
                 && known.place() != Place::Temporary
                 && !removals.covers(*known)
         });

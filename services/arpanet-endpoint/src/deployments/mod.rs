@@ -49,7 +49,7 @@ impl ServiceApi {
     fn identify(&self, name: &str) -> Result<ServiceId> {
         let (project, name) = ServiceSpec::split_name(name)?;
         let (exact, nodes) = (ServiceId::in_project(project, name), self.0.site.nodes());
-        let exists = nodes.containers().any(|known| known.unit() == exact);
+        let exists = nodes.containers().any(|known| known.is_in_unit(&exact));
         Ok(match exists {
             true => exact,
             false => ServiceId::in_project(&project.to_lowercase(), &name.to_lowercase()),

@@ -51,7 +51,9 @@ fn requested(site: &Site, template: &Template) -> Vec<(Engine, ContainerSummary)
     }
     for node in site.nodes().iter() {
         for known in node.containers() {
-            if known.is_serving() && failover::is_requested(site, known) && known.unit() == service
+            if known.is_serving()
+                && failover::is_requested(site, known)
+                && known.is_in_unit(&service)
             {
                 all.extend(node.engine.clone().map(|engine| (engine, known.clone())));
             }

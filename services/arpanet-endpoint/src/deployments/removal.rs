@@ -26,7 +26,7 @@ pub(super) async fn remove(
     let _turn = site.lock(ClusterLock::Apply(service.clone())).await?;
     let mut copies = global::copies(inventories, &service.to_string());
     let is_global =
-        |known: &ContainerSummary| known.unit() == service && global::is_original(known);
+        |known: &ContainerSummary| known.is_in_unit(&service) && global::is_original(known);
     let _copies_lease = match !copies.is_empty() || site.nodes().containers().any(is_global) {
         true => {
             check_not_composed(&service, &listing::list(inventories, &service).await?)?;

@@ -110,8 +110,11 @@ async fn read_events(
             }
             ("container", _) => {
                 inventories.touched.lock().containers.insert(id.to_owned());
-                (inventories.crashes.lock()).apply(&event, stop_command(&event).is_some());
-                let has_exited = inventories.crashes.lock().has_exited(id);
+                let has_exited = {
+                    let mut crashes = inventories.crashes.lock();
+                    crashes.apply(&event, stop_command(&event).is_some());
+                    crashes.has_exited(id)
+                };
                 queue.add_container_event(&event, has_exited);
             }
             ("network", Some(id)) => {

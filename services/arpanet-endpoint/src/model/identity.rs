@@ -202,6 +202,15 @@ pub(crate) trait AnyContainer {
             _ => ServiceId::Single(Place::of(self.name(), self.labels(), false).0.to_owned()),
         }
     }
+
+    /// Whether this is its [unit](Self::unit). Deploys ask that of all containers in the cluster, so one comparison excludes most of them.
+    fn is_in_unit(&self, unit: &ServiceId) -> bool {
+        let is_candidate = match unit {
+            ServiceId::InProject { name, .. } => self.labels().get(labels::SERVICE) == name,
+            ServiceId::Labelled(name) | ServiceId::Single(name) => self.name().contains(name),
+        };
+        is_candidate && self.unit() == *unit
+    }
 }
 
 impl AnyContainer for Container {

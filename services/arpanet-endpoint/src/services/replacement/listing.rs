@@ -90,7 +90,7 @@ impl Listing {
         let Some(members) = self.by_node.get(&node.address) else {
             return false;
         };
-        let known = node.containers().filter(|known| known.unit() == *service);
+        let known = node.containers().filter(|known| known.is_in_unit(service));
         let published = known.map(|known| (&known.id, &known.name, known.is_running));
         let listed = (members.iter()).map(|member| (&member.id, &member.name, member.is_running));
         BTreeSet::from_iter(published) == BTreeSet::from_iter(listed)
@@ -108,7 +108,7 @@ impl Listing {
         is_thorough: bool,
     ) -> Result<Vec<Member>> {
         let nodes = inventories.site.nodes();
-        let holders = nodes.holders(|known| known.unit() == *service);
+        let holders = nodes.holders(|known| known.is_in_unit(service));
         for node in self
             .trusted
             .iter()
@@ -127,7 +127,7 @@ impl Listing {
         let filter = service.label_filter();
         let mut answers = outdated.list(Selection::Labels(&filter)).await?;
         let is_expected =
-            |known: &ContainerSummary| known.place() != Place::Current && known.unit() == *service;
+            |known: &ContainerSummary| known.place() != Place::Current && known.is_in_unit(service);
         if inventories
             .restore_pruned(&answers.found, is_expected)
             .await
@@ -139,7 +139,7 @@ impl Listing {
             let mut members = Vec::new();
             for listed in list {
                 // One that a prune is removing would count as a container that has exited.
-                if listed.unit() == *service
+                if listed.is_in_unit(service)
                     && !listed.is_unlisted()
                     && !removals.covers(listed)
                     && !engine.has_removed(listed).await
@@ -157,7 +157,7 @@ impl Listing {
             .iter()
             .flat_map(|node| inventories.lost_on(node))
         {
-            if lost.summary.unit() == *service {
+            if lost.summary.is_in_unit(service) {
                 let mut member = Member::lost(lost.node.address, &lost.summary);
                 member.serves_unseen = lost.serves;
                 members.push(member);
@@ -169,7 +169,7 @@ impl Listing {
 }
 
 fn published(inventories: &Inventories, node: &Node, service: &ServiceId) -> Vec<Member> {
-    let mut own = Vec::from_iter(node.containers().filter(|known| known.unit() == *service));
+    let mut own = Vec::from_iter(node.containers().filter(|known| known.is_in_unit(service)));
     if !own.is_empty() {
         let removals = inventories.removals();
         own.retain(|known| !removals.covers(*known));

@@ -52,7 +52,7 @@ fn circumstances(site: &Site, service: &ServiceId) -> Circumstances {
     for node in site.nodes().iter() {
         let responds = node.engine.is_some() && node.is(EngineInfo::responds);
         let has_all_facts = node.is(|info| info.capability() >= Capability::KEEPERS);
-        let own = node.containers().filter(|known| known.unit() == *service);
+        let own = node.containers().filter(|known| known.is_in_unit(service));
         members.extend(own.map(|known| Member {
             is_broken: known.can_have_defect() || !has_all_facts,
             is_lost: !responds,

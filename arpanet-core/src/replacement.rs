@@ -62,6 +62,11 @@ impl Suffix {
     }
 }
 
+/// Whether two names are equal without their [suffixes](Suffix).
+pub(crate) fn is_same_replica(name: &str, other: &str) -> bool {
+    Suffix::split(name).0 == Suffix::split(other).0
+}
+
 /// Parses the value of [`label::FORMER_ADDRESSES`]. Ignores invalid items.
 pub fn parse_addresses(text: &str) -> impl Iterator<Item = AppAddr> {
     text.split(',').flat_map(str::parse)

@@ -173,6 +173,7 @@ mod tests {
             (instance.id.clone(), instance.health(health))
         };
         let instances = [
+            instance("0.2:w1.next-00000001:10.1.0.5", "10.1.0.5", Health::Passing),
             instance("0.2:w1:10.1.0.5", "10.1.0.5", Health::Critical),
             instance("0.2:w1:10.1.0.5:shop", "10.1.0.5", Health::Passing),
             instance("0.2:w1:10.1.0.5:svc", "10.1.0.5", Health::Passing),
@@ -193,6 +194,7 @@ mod tests {
         assert_eq!(
             adopted,
             [
+                "0.2:w1.next-00000001:10.1.0.5",
                 "0.2:w1:10.1.0.5",
                 "0.2:w1:10.1.0.5:shop",
                 "0.2:w1:10.1.0.5:svc"

@@ -10,6 +10,7 @@ use crate::cluster::record;
 use crate::discovery::{Health, Instance};
 use crate::health::ContainerHealth;
 use crate::overlay::{AttachAddr, NetNamespace};
+use crate::replacement::is_same_replica;
 use crate::runtime::{
     Container, ContainerSpec, ContainerState, EngineHealth, NetRequest, PullPolicy,
 };
@@ -123,18 +124,20 @@ impl InstanceHealth {
     }
 }
 
-/// Whether `instance` belongs to a container at this address, according to its id.
+/// Whether `instance` belongs to a container at this address, according to its id. A handover can have changed the suffix of its name.
 pub(crate) fn is_instance_of(
     local_node: NodeAddr,
     container: &ContainerName,
     ip: Ipv4Addr,
     instance: &Instance,
 ) -> bool {
-    let suffix = instance
-        .id
-        .as_str()
-        .strip_prefix(&format!("{local_node}:{container}:{ip}"));
-    instance.ip == ip && suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(':'))
+    let mut parts = instance.id.as_str().split(':');
+    instance.ip == ip
+        && parts.next() == Some(&local_node.to_string())
+        && parts
+            .next()
+            .is_some_and(|name| is_same_replica(name, container.as_str()))
+        && parts.next() == Some(&ip.to_string())
 }
 
 /// Returns the desired state of the named containers that have not exited.

@@ -9,6 +9,7 @@ use crate::cluster::node_view::NodeView;
 use crate::cluster::{NodeInner, record};
 use crate::ingress::{IngressPlan, LocalRecords};
 use crate::overlay::AttachAddr;
+use crate::replacement::is_same_replica;
 use crate::{NodeAddr, Result};
 
 /// The part of ingress that the overlay has.
@@ -29,9 +30,11 @@ impl AppliedState {
             });
         }
         let mut records = view.ingress.stored.clone();
-        records.retain(|name, it| {
-            self.attachments_of(name)
-                .any(|(_, addr)| addr.ip(node) == it.ip)
+        // A crash during a handover can leave a link and its record with different suffixes.
+        records.retain(|name, record| {
+            self.attached.keys().any(|(attached, addr)| {
+                addr.ip(node) == record.ip && is_same_replica(attached.as_str(), name.as_str())
+            })
         });
         records
     }

@@ -1,11 +1,14 @@
 //! Which service has a public port, and which instances receive its connections.
 
 use arpanet_core::ingress::PublicPort;
+use arpanet_core::overlay::{Attachment, Overlay};
 use arpanet_core::runtime::{ContainerSpec, EngineHealth};
 use arpanet_core::{Cluster, ErrorKind};
 use arpanet_testkit::simulation::World;
 
-use crate::simulated::fixtures::{name, restarting, resume_node, three_nodes, web, web_in};
+use crate::simulated::fixtures::{
+    attached, name, restarting, resume_node, three_nodes, web, web_in,
+};
 
 const ADDRESSES: [&str; 3] = ["0.1", "0.2", "0.3"];
 
@@ -160,6 +163,22 @@ async fn instances_stay_while_their_agent_restarts_without_its_engine() {
     let _resumed = resume_node(&world, "0.2").await;
     assert_eq!(targets(&world, "0.1").await.unwrap(), "0.2");
     assert_eq!(world.overlay("0.2").ingress_plan().local_instances.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn instances_stay_if_their_agent_has_crashed_in_the_middle_of_a_handover() {
+    let (world, _nodes) = three_nodes().await;
+    let container = world.start_external("0.2", &public(web("w"))).unwrap();
+    world.settle().await;
+    // The link gets its new name before the records.
+    let (earlier, addr) = attached(&world, "0.2").await.remove(0);
+    let renamed = Attachment::new(name("w.old-00000001"), container.namespace.unwrap(), addr);
+    let overlay = world.overlay("0.2");
+    overlay.reattach(&earlier, &renamed).await.unwrap();
+    world.kill_agent("0.2");
+    world.stop_engine("0.2");
+    let _resumed = resume_node(&world, "0.2").await;
+    assert_eq!(targets(&world, "0.1").await.unwrap(), "0.2");
 }
 
 #[tokio::test(start_paused = true)]

@@ -45,6 +45,8 @@ pub(super) struct Finding {
     message: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     hint: Option<String>,
+    #[serde(skip)]
+    is_engine_unavailable: bool,
 }
 
 impl Finding {
@@ -54,6 +56,7 @@ impl Finding {
             ok: true,
             message: message.into(),
             hint: None,
+            is_engine_unavailable: false,
         }
     }
 
@@ -75,6 +78,11 @@ impl Finding {
     fn from_error(check: &'static str, error: &Error) -> Self {
         Self::fail(check, error.to_string(), error.hint().unwrap_or_default())
     }
+}
+
+/// Whether further checks can use the container engine. With a frozen engine, each of them would wait for its own timeout.
+fn can_use_engine(findings: &[Finding]) -> bool {
+    !findings.iter().any(|finding| finding.is_engine_unavailable)
 }
 
 /// Checks whether this host can run a node. `setup` changes nothing unless these checks pass.
@@ -112,13 +120,17 @@ async fn host_findings(
     findings.extend(underlay::findings(context).await.into_iter().flatten());
     findings.extend(firewall::findings(context).await);
     findings.extend(check_service(context).filter(|_| !is_embedded));
-    findings.extend(check_privileges(context, is_running).await);
+    if is_running && can_use_engine(&findings) {
+        findings.extend(check_privileges(context).await);
+    }
     findings.extend(host_dns::check_label());
     if is_running {
         findings.extend(host_dns::check_lookup(context).await);
         findings.extend(check_relays(context).await);
         findings.extend(check_path_mtus(context).await);
-        findings.extend(check_containers(context).await);
+        if can_use_engine(&findings) {
+            findings.extend(check_containers(context).await);
+        }
         findings.extend(check_networks(context).await.unwrap_or_default());
     }
     findings.push(match is_running {
@@ -159,7 +171,9 @@ pub(crate) async fn run(context: &CommandContext) -> Result<ExitCode> {
     let context = embedded.as_ref().map_or(context, |node| &node.context);
     let mut findings = host_findings(context, embedded.as_ref()).await?;
     if context.paths().node_file().exists() {
-        findings.extend(egress::findings(context).await.unwrap_or_default());
+        if can_use_engine(&findings) {
+            findings.extend(egress::findings(context).await.unwrap_or_default());
+        }
         findings.extend(membership::findings(context).await);
     }
     if context.client()?.is_running().await {
@@ -316,10 +330,7 @@ async fn check_networks(context: &CommandContext) -> Result<Vec<Finding>> {
 }
 
 /// Lists the containers that reach all hosts.
-async fn check_privileges(context: &CommandContext, is_running: bool) -> Option<Finding> {
-    if !is_running {
-        return None;
-    }
+async fn check_privileges(context: &CommandContext) -> Option<Finding> {
     let containers = context.client().ok()?.containers().await.ok()?;
     let privileged = containers
         .iter()

@@ -43,7 +43,10 @@ pub(super) async fn findings(
                 true => "start the engine",
                 false => "start the engine, or set runtime = \"process\" in config.toml",
             };
-            return Ok(vec![Finding::fail("docker", error.to_string(), hint)]);
+            return Ok(vec![Finding {
+                is_engine_unavailable: true,
+                ..Finding::fail("docker", error.to_string(), hint)
+            }]);
         }
     };
     let mut findings = vec![

@@ -76,7 +76,8 @@ impl Namespace {
 }
 
 impl ChangeMonitor {
-    /// Ignores the links whose names `is_ignored` selects, or the rules in such tables of nftables. A second call replaces the first.
+    /// Ignores the links and the nftables rules that `is_ignored` selects. It gets the name of the link, or of the rule's table.
+    /// A second call replaces the first.
     ///
     /// Changes of a link's addresses and routes are still reported. A change of other links can be left out if no field of [`Link`](crate::Link) shows it.
     #[must_use]

@@ -62,7 +62,7 @@ impl NodeView {
 impl NodeInner {
     /// Applies the renamings that the earlier process has missed, for example in a deploy.
     ///
-    /// Such a container would otherwise count as new. Its link would go down for a moment, and its health would begin as starting.
+    /// A renamed container would otherwise count as new. Its link would go down for a moment, and its health would begin as starting.
     pub(super) async fn rename_adopted(
         &self,
         applied: &mut AppliedState,

@@ -205,7 +205,9 @@ impl NodeInner {
         });
     }
 
-    /// Passes an address on from the `earlier` name of a container. An adopted address stays adopted.
+    /// Passes an address on from the `earlier` name of a container.
+    ///
+    /// An address from an earlier process keeps its unknown namespace, so that this process still configures its link.
     pub(super) async fn reattach_address(
         &self,
         applied: &mut AppliedState,

@@ -54,7 +54,7 @@ impl NodeView {
             && (self.roster.holders()).any(|it| self.records.node_record(it.node).is_none())
     }
 
-    /// Whether discovery has not reported one of this node's `published` claims yet. Its earlier version can lack the former addresses.
+    /// Whether the view lacks the `published` version of one of this node's claims. An older version can lack the former addresses.
     fn lacks_own_claims(
         &self,
         local_node: NodeAddr,

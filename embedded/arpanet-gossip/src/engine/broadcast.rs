@@ -20,7 +20,7 @@ const MAX_BROADCASTS: usize = 4_096;
 /// The shortest delay between two attempts of a push.
 ///
 /// A distant or busy member acknowledges later than [`FIRST_RETRY_DELAY`], and would get each push several times. Its repeated
-/// acknowledgements show that, and raise the delay. A lost datagram causes none, so losses are still repaired quickly.
+/// acknowledgements show that, and raise the delay. Lost datagrams do not raise it.
 #[derive(Debug)]
 pub(super) struct PushDelay(Duration);
 
@@ -36,7 +36,7 @@ impl PushDelay {
         self.0 = (self.0 * 3 / 2).min(Self::MAX);
     }
 
-    /// Returns the delay for a new push. It halves within about 20 pushes, unless it is raised.
+    /// Lowers the delay for a new push, and returns it. About 20 calls halve it.
     fn lower(&mut self) -> Duration {
         self.0 = (self.0 * 31 / 32).max(FIRST_RETRY_DELAY);
         self.0

@@ -203,7 +203,7 @@ pub(crate) trait AnyContainer {
         }
     }
 
-    /// Whether this is its [unit](Self::unit). Deploys ask that of all containers in the cluster, so one comparison excludes most of them.
+    /// Whether the container belongs to this [unit](Self::unit). Deploys test all containers of the cluster, so a cheap comparison comes first.
     fn is_in_unit(&self, unit: &ServiceId) -> bool {
         let is_candidate = match unit {
             ServiceId::InProject { name, .. } => self.labels().get(labels::SERVICE) == name,

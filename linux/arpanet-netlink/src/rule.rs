@@ -417,18 +417,15 @@ impl Netlink {
         }
         // The kernel deletes the first matching rule of this priority, which can be one with additional conditions. In this
         // case, the wrong rule is restored.
-        let siblings = before
-            .iter()
-            .filter(|other| other.priority == rule.priority)
-            .count();
-        if siblings == 1 {
+        let is_sibling = |other: &&Rule| other.priority == rule.priority && *other != rule;
+        let mut siblings = before.iter().filter(is_sibling).peekable();
+        if siblings.peek().is_none() {
             return Ok(());
         }
+        // Another program can have deleted its own rules meanwhile. Those must not be restored.
         let after = self.rules().await?;
-        let Some(wrong) = before
-            .iter()
-            .find(|other| *other != rule && !after.contains(other))
-        else {
+        let missing = siblings.find(|other| !after.contains(other));
+        let Some(wrong) = missing.filter(|_| after.contains(rule)) else {
             return Ok(());
         };
         let removed = Box::pin(self.delete_rule(rule)).await;

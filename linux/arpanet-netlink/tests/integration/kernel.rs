@@ -243,6 +243,27 @@ async fn reads_rules_as_they_were_written() {
 
 #[arpanet_live::needs(root)]
 #[tokio::test]
+async fn a_deletion_does_not_restore_a_rule_that_another_program_deletes_meanwhile() {
+    let namespace = Namespace::create().unwrap();
+    let [netlink, other_program] = [(); 2].map(|()| namespace.netlink().unwrap());
+    let rule = |priority, table| Rule::new(priority, RuleAction::Lookup(table));
+    netlink.add_rule(&rule(100, 1)).await.unwrap();
+    let before = netlink.rules().await.unwrap();
+    for priority in [99, 100] {
+        let (own, foreign) = (rule(100, 2), rule(priority, 3));
+        netlink.add_rule(&own).await.unwrap();
+        other_program.add_rule(&foreign).await.unwrap();
+        tokio::try_join!(
+            netlink.delete_rule(&own),
+            other_program.delete_rule(&foreign)
+        )
+        .unwrap();
+        assert_eq!(netlink.rules().await.unwrap(), before);
+    }
+}
+
+#[arpanet_live::needs(root)]
+#[tokio::test]
 async fn sets_sysctls_of_one_namespace_only() {
     let namespace = Namespace::create().unwrap();
     let before = Namespace::current().unwrap().sysctl(TTL).unwrap();

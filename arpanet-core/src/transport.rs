@@ -39,6 +39,17 @@ pub trait DatagramTransport: fmt::Debug + Send + Sync + 'static {
     /// [`Unavailable`](crate::ErrorKind::Unavailable) for a temporary network error. The caller can continue.
     async fn send(&self, datagram: &[u8], to: SocketAddr) -> Result<()>;
 
+    /// Sends several datagrams to one address, in order. A transport can pass them to the kernel in one call.
+    ///
+    /// # Errors
+    /// Those of [`send`](Self::send). After an error or a cancellation, some of the datagrams can have been sent.
+    async fn send_batch(&self, datagrams: &[Vec<u8>], to: SocketAddr) -> Result<()> {
+        for datagram in datagrams {
+            self.send(datagram, to).await?;
+        }
+        Ok(())
+    }
+
     /// Receives a datagram with its sender. No datagram is lost if the future is dropped.
     ///
     /// # Errors

@@ -346,13 +346,17 @@ async fn receive_batch<'a>(
 
 async fn send_all(shared: &SharedDriver, transport: &dyn DatagramTransport) {
     loop {
-        let transmit = shared.lock().engine.poll_transmit();
-        let Some(transmit) = transmit else {
+        let batch = shared.lock().engine.poll_batch();
+        let Some((to, datagrams)) = batch else {
             return;
         };
-        if let Err(error) = transport.send(&transmit.datagram, transmit.to).await {
+        let result = match &datagrams[..] {
+            [datagram] => transport.send(datagram, to).await,
+            _ => transport.send_batch(&datagrams, to).await,
+        };
+        if let Err(error) = result {
             // Gossip handles this like a lost datagram.
-            tracing::trace!(%error, to = %transmit.to, "failed to send a datagram");
+            tracing::trace!(%error, %to, "failed to send a datagram");
         }
     }
 }

@@ -90,7 +90,7 @@ impl ReassemblyBuffer {
             return None;
         }
         let partial = self.partial_messages.remove(&key)?;
-        Some(partial.fragments.into_iter().flatten().flatten().collect())
+        Some(Vec::from_iter(partial.fragments.into_iter().flatten()).concat())
     }
 }
 

@@ -29,6 +29,12 @@ impl SharedUdpPort {
     pub(crate) fn set(&self, transport: Option<Arc<dyn DatagramTransport>>) {
         self.current.send_replace(transport);
     }
+
+    fn launched(&self) -> Result<Arc<dyn DatagramTransport>> {
+        let not_launched =
+            || Error::new(ErrorKind::Unavailable, "the overlay has not been launched");
+        self.current.borrow().clone().ok_or_else(not_launched)
+    }
 }
 
 #[async_impl]
@@ -38,14 +44,17 @@ impl DatagramTransport for SharedUdpPort {
             self.relay.send(node, [datagram], &mut Vec::new());
             return Ok(());
         }
-        let transport = self.current.borrow().clone();
-        match transport {
-            Some(transport) => transport.send(datagram, to).await,
-            None => Err(Error::new(
-                ErrorKind::Unavailable,
-                "the overlay has not been launched",
-            )),
+        self.launched()?.send(datagram, to).await
+    }
+
+    async fn send_batch(&self, datagrams: &[Vec<u8>], to: SocketAddr) -> Result<()> {
+        if relayed_node(to).is_none() {
+            return self.launched()?.send_batch(datagrams, to).await;
         }
+        for datagram in datagrams {
+            self.send(datagram, to).await?;
+        }
+        Ok(())
     }
 
     /// Waits for the launch if no tunnel runs.

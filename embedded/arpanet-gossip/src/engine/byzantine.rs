@@ -33,6 +33,11 @@ impl GossipEngine {
         self.swim.current_id(node).map(|known| known.incarnation)
     }
 
+    /// Gives all further records of this node invalid signatures. Its links stay valid.
+    pub fn sign_with_wrong_key(&mut self) {
+        self.signing_key = ed25519_dalek::SigningKey::from_bytes(&[0xff; 32]);
+    }
+
     /// Sends a false report about `about` to one member, in every message that can contain it.
     pub fn send_false_update(
         &mut self,

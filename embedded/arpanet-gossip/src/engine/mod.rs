@@ -247,6 +247,8 @@ pub struct GossipEngine {
     own_record_requests: (u64, u32, Duration),
     republish_deadline: Option<Duration>,
     collects_writes: bool,
+    /// Whether `transmits` has the first attempt of a push.
+    has_new_push: bool,
     open_push: Option<OpenPush>,
     broadcasts: BTreeMap<u64, Broadcast>,
     push_delay: PushDelay,
@@ -356,6 +358,7 @@ impl GossipEngine {
             own_record_requests: (0, 0, Duration::ZERO),
             republish_deadline: None,
             collects_writes: false,
+            has_new_push: false,
             open_push: None,
             broadcasts: BTreeMap::new(),
             push_delay: PushDelay::new(),

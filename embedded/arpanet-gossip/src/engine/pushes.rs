@@ -1,5 +1,6 @@
 //! Sends this node's writes in as few messages as possible. Each message wakes every member, and needs an acknowledgement.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::broadcast::BroadcastPayload;
@@ -58,7 +59,26 @@ impl GossipEngine {
         if let Some(OpenPush { id, delta }) = self.open_push.take() {
             let message = GossipMessage::Push { id, delta };
             self.broadcast(id, BroadcastPayload::Message(message), now);
+            self.has_new_push = !self.transmits.is_empty();
         }
+    }
+
+    /// Like [`poll_transmit`](Self::poll_transmit), but returns the fragments of a new push together, so that they wake their receiver once.
+    ///
+    /// Retries stay single, because a firewall or a faulty network card can drop a batch as one long datagram.
+    pub(crate) fn poll_batch(&mut self) -> Option<(SocketAddr, Vec<Vec<u8>>)> {
+        let to = self.transmits.front()?.to;
+        let count = match self.has_new_push {
+            true => self
+                .transmits
+                .iter()
+                .take_while(|next| next.to == to)
+                .count(),
+            false => 1,
+        };
+        self.has_new_push &= count < self.transmits.len();
+        let datagrams = self.transmits.drain(..count).map(|next| next.datagram);
+        Some((to, datagrams.collect()))
     }
 }
 

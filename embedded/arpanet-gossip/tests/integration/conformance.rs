@@ -23,6 +23,8 @@ type Datagram = (Bytes, SocketAddr);
 struct MemorySwitch {
     ports: Mutex<HashMap<SocketAddr, mpsc::UnboundedSender<Datagram>>>,
     cut: Mutex<HashSet<SocketAddr>>,
+    /// If this is `Some`, the switch drops each batch and notes its length.
+    dropped_batches: Mutex<Option<Vec<usize>>>,
 }
 
 #[derive(Debug)]
@@ -54,6 +56,17 @@ impl DatagramTransport for SwitchPort {
         {
             // The receiver may have stopped.
             let _ = queue.send((Bytes::copy_from_slice(datagram), self.address));
+        }
+        Ok(())
+    }
+
+    async fn send_batch(&self, datagrams: &[Vec<u8>], to: SocketAddr) -> Result<()> {
+        if let Some(dropped) = &mut *self.switch.dropped_batches.lock().unwrap() {
+            dropped.push(datagrams.len());
+            return Ok(());
+        }
+        for datagram in datagrams {
+            self.send(datagram, to).await?;
         }
         Ok(())
     }
@@ -157,4 +170,29 @@ async fn gossip_passes_the_conformance_suite() {
     report.assert_passed();
     let skipped: Vec<&str> = report.skipped().map(|test| test.name()).collect();
     assert_eq!(skipped, ["missing_key_rotation_returns_unsupported"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_record_is_sent_as_a_batch_and_repeated_in_single_datagrams() {
+    let harness = GossipHarness::new().await;
+    let discoveries = harness.discoveries.lock().unwrap().clone();
+    for (discovery, membership) in discoveries.iter().zip(&harness.memberships) {
+        discovery.start(membership).await.unwrap();
+    }
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    *harness.switch.dropped_batches.lock().unwrap() = Some(Vec::new());
+
+    let result = discoveries[0].publish("long", vec![0; 3_000].into()).await;
+    assert!(result.unwrap().unacknowledged.is_empty());
+    let dropped = harness
+        .switch
+        .dropped_batches
+        .lock()
+        .unwrap()
+        .take()
+        .unwrap();
+    assert_eq!(
+        dropped.iter().filter(|length| **length >= 3).count(),
+        NODES - 1
+    );
 }

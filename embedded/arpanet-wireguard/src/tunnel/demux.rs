@@ -1,7 +1,7 @@
 //! Datagrams of other protocols on the tunnel's UDP port.
 
 use std::fmt;
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -12,6 +12,7 @@ use nix::sys::socket::MsgFlags;
 use tokio::sync::{Mutex, mpsc};
 
 use super::engine::{TunnelEngine, stopped_error};
+use super::socket::{Delivery, GsoFallback};
 
 /// The first byte of all datagrams that do not belong to WireGuard. WireGuard's messages begin with 1 to 4.
 pub const DEMUX_MAGIC: u8 = 0xA2;
@@ -25,6 +26,7 @@ pub(super) const QUEUE_LEN: usize = 512;
 pub struct DemuxChannel {
     engine: Arc<TunnelEngine>,
     queue: Arc<Mutex<mpsc::Receiver<(Bytes, SocketAddr)>>>,
+    gso_fallback: Arc<GsoFallback>,
 }
 
 impl DemuxChannel {
@@ -35,6 +37,7 @@ impl DemuxChannel {
         Self {
             engine,
             queue: Arc::new(Mutex::new(queue)),
+            gso_fallback: Arc::default(),
         }
     }
 }
@@ -66,6 +69,31 @@ impl DatagramTransport for DemuxChannel {
         self.engine
             .send_with_flags(datagram, to, MsgFlags::MSG_DONTWAIT)
             .map_err(|error| send_error(to, error))
+    }
+
+    async fn send_batch(&self, datagrams: &[Vec<u8>], to: SocketAddr) -> Result<()> {
+        datagrams
+            .iter()
+            .try_for_each(|datagram| require_magic(datagram))?;
+        let socket = self
+            .engine
+            .sockets
+            .first()
+            .filter(|_| !self.engine.is_stopped());
+        let parts = Vec::from_iter(datagrams.iter().map(|datagram| IoSlice::new(datagram)));
+        let delivery = Delivery {
+            to,
+            source: None,
+            flags: MsgFlags::MSG_DONTWAIT,
+            gso_fallback: &self.gso_fallback,
+        };
+        match socket.ok_or_else(stopped_error)?.send_all(&parts, delivery) {
+            0 => Ok(()),
+            count => Err(send_error(
+                to,
+                io::Error::other(format!("the kernel has rejected {count} datagrams")),
+            )),
+        }
     }
 
     async fn recv(&self) -> Result<(Bytes, SocketAddr)> {

@@ -409,6 +409,11 @@ async fn demux_channel_shares_the_port() {
     assert_eq!((&datagram[..], from), (&b"\xA2hello"[..], a.endpoint()));
     let error = sender.send(b"\x01hello", b.endpoint()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
+    let batch = [1_100, 1_100, 300, 900].map(|length| vec![0xA2; length]);
+    sender.send_batch(&batch, b.endpoint()).await.unwrap();
+    for datagram in batch {
+        assert_eq!(received(&receiver).await, datagram);
+    }
     // Nothing reads the channel, so its queue overflows. The tunnel and the channel continue to work.
     for _ in 0..2_000 {
         let _ = sender.send(&[0xA2; 1_000], b.endpoint()).await;

@@ -108,3 +108,26 @@ fn false_ranges_do_not_block_later_records() {
         world.wait_for_record(secs(1), VICTIM, "web", "2");
     }
 }
+
+#[test]
+fn invalid_signatures_count_only_from_their_owner_and_block_no_other_records() {
+    let (witness, attacker, correct, absent) = (1, 2, 3, 4);
+    let mut world = GossipWorld::connected(1, 4);
+    world.run(secs(5));
+    world.kill(absent);
+    world.call(attacker, |engine, _| engine.sign_with_wrong_key());
+    // These need more than one response.
+    for number in 0..200 {
+        world.publish(attacker, &format!("key/{number}"), &"x".repeat(900));
+    }
+    world.publish(correct, "web", "1");
+    world.run(secs(5));
+    assert!(world.record(witness, attacker, "key/0").is_some());
+
+    world.kill(attacker);
+    world.kill(correct);
+    world.restart(absent);
+    world.run(secs(10));
+    assert!(world.record(absent, correct, "web").is_some());
+    assert!(world.record(absent, attacker, "key/0").is_none());
+}

@@ -140,6 +140,7 @@ impl RecordIndex {
         self.mark_changed(owner, &key);
         let content = RecordContent::decode(owner, &key, &record.value);
         if let RecordContent::Claim(claim) = &content {
+            self.mark_claim_changed(claim, record.suspended);
             let claims_of_ip = self.claims.entry(claim.addr.ip()).or_default();
             claims_of_ip.push((claim.clone(), record.suspended));
             if let Some(net) = claim.net() {
@@ -153,10 +154,6 @@ impl RecordIndex {
             if !claim.former_addresses.is_empty() {
                 *self.successor_claims.entry(claim.addr.ip()).or_default() += 1;
             }
-            self.changes.redirects = true;
-            self.changes.claims.insert(claim.addr.ip());
-            let claimants = claims_of_ip.iter().map(|(other, _)| other.node);
-            self.changes.nodes.extend(claimants);
         }
         if let RecordContent::RangeRequests(requests) = &content {
             for requested_owner in requests.open.keys() {
@@ -232,17 +229,33 @@ impl RecordIndex {
         if !claim.former_addresses.is_empty() {
             decrement(&mut self.successor_claims, &claim.addr.ip());
         }
-        self.changes.redirects = true;
-        self.changes.claims.insert(claim.addr.ip());
         if let Some(claims_of_ip) = self.claims.get_mut(&claim.addr.ip()) {
-            let claimants = claims_of_ip.iter().map(|(other, _)| other.node);
-            self.changes.nodes.extend(claimants);
             if let Some(position) = claims_of_ip.iter().position(|(other, _)| *other == claim) {
                 claims_of_ip.swap_remove(position);
             }
             if claims_of_ip.is_empty() {
                 self.claims.remove(&claim.addr.ip());
             }
+        }
+        self.mark_claim_changed(&claim, decoded.record.suspended);
+    }
+
+    /// Notes the addition or removal of a claim, while the index lacks that claim.
+    ///
+    /// A deploy claims each address under several names. Only the first and the last of these claims change the routes to their node.
+    fn mark_claim_changed(&mut self, claim: &Claim, is_suspended: bool) {
+        let ip = claim.addr.ip();
+        self.changes.redirects = true;
+        self.changes.claims.insert(ip);
+        let others = self.claims.get(&ip).map_or(&[][..], Vec::as_slice);
+        let has_same_route = |(other, is_other_suspended): &(Claim, bool)| {
+            (other.node, other.addr, &other.network) == (claim.node, claim.addr, &claim.network)
+                && !is_suspended
+                && !is_other_suspended
+        };
+        if others.is_empty() || !others.iter().all(has_same_route) {
+            let rivals = others.iter().map(|(other, _)| other.node);
+            self.changes.nodes.extend(rivals.chain([claim.node]));
         }
     }
 
@@ -530,69 +543,4 @@ fn is_merged_by_key(key: &str) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    /// A change of a node's claim: the logical time and whether the node is suspended, or `None` for a removed claim.
-    type ClaimChange = (u16, u8, Option<(u64, bool)>);
-
-    fn changes() -> impl Strategy<Value = Vec<ClaimChange>> {
-        let change = prop::option::weighted(0.8, (0..4u64, any::<bool>()));
-        prop::collection::vec((1..4u16, 1..4u8, change), 0..40)
-    }
-
-    /// Found by the fuzz target `catalog_records`: an overflow gave the next claim the highest precedence.
-    #[test]
-    fn logical_time_does_not_overflow() {
-        let mut records = RecordIndex::default();
-        let owner = NodeAddr::from_index(1).unwrap();
-        let addr = "10.1.0.1/16".parse().unwrap();
-        let claim = Claim::new(addr, owner, "w".parse().unwrap(), u64::MAX);
-        let record = Record::new(record::encode(&claim).unwrap());
-        records.apply_change(Change::Upsert((owner, "claim/10.1.0.1/w".into()), record));
-        assert_eq!(records.next_logical_time(), u64::MAX);
-    }
-
-    proptest! {
-        #[test]
-        fn incremental_index_matches_a_full_resolution(changes in changes()) {
-            let mut records = RecordIndex::default();
-            let mut all = BTreeMap::new();
-            for (node, host, change) in changes {
-                let owner = NodeAddr::from_index(node).unwrap();
-                let key = format!("claim/10.1.0.{host}/w");
-                match change {
-                    Some((logical_time, suspended)) => {
-                        let addr = format!("10.1.0.{host}/16").parse().unwrap();
-                        let claim = Claim::new(addr, owner, "w".parse().unwrap(), logical_time);
-                        let record = Record::new(record::encode(&claim).unwrap());
-                        let record = record.suspended(suspended);
-                        all.insert((owner, key.clone()), (claim, suspended));
-                        records.apply_change(Change::Upsert((owner, key), record));
-                    }
-                    None => {
-                        all.remove(&(owner, key.clone()));
-                        records.apply_change(Change::Removed((owner, key)));
-                    }
-                }
-            }
-            // The same by comparing all claims.
-            let holder = |ip: Ipv4Addr| {
-                let live = all.values().filter(|(_, suspended)| !suspended);
-                let claims = live.map(|(claim, _)| claim).filter(|claim| claim.addr.ip() == ip);
-                claims.min_by(|a, b| a.cmp_precedence(b))
-            };
-            for host in 1..4 {
-                let ip = Ipv4Addr::new(10, 1, 0, host);
-                prop_assert_eq!(records.holder(ip), holder(ip));
-            }
-            let times = all.values().map(|(claim, _)| claim.logical_time);
-            prop_assert_eq!(records.next_logical_time(), times.max().unwrap_or(0) + 1);
-            prop_assert_eq!(records.claims_in(crate::addr::OVERLAY).count(), all.len());
-            let addrs: BTreeSet<Ipv4Addr> = all.values().map(|(claim, _)| claim.addr.ip()).collect();
-            prop_assert_eq!(records.claimed_addresses(crate::addr::OVERLAY), addrs);
-        }
-    }
-}
+mod tests;

@@ -124,7 +124,7 @@ impl MembershipWriter {
         if is_due && !state.is_stored() {
             self.start_write(&mut state);
         }
-        if matches!(&state.stored, Some((_, stored)) if is_set(stored)) {
+        if state.is_stored() || matches!(&state.stored, Some((_, stored)) if is_set(stored)) {
             return Ok(true);
         }
         state.failure().map_or(Ok(false), Err)

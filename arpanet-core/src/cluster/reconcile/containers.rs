@@ -216,6 +216,7 @@ impl NodeInner {
     ) -> Result<()> {
         let (name, addr) = (&attachment.container, attachment.addr);
         applied.attached.insert((name.clone(), addr), None);
+        applied.redirects.installed = None;
         self.overlay.reattach(earlier, attachment).await?;
         let namespace = applied.attached.remove(&(earlier.clone(), addr)).flatten();
         applied.attached.insert((name.clone(), addr), namespace);
@@ -228,6 +229,7 @@ impl NodeInner {
         applied: &mut AppliedState,
         key: &(ContainerName, AttachAddr),
     ) -> Result<()> {
+        applied.redirects.installed = None;
         self.overlay.detach(&key.0, key.1).await?;
         applied.attached.remove(key);
         self.resolvers.mark_unknown(&key.0);
@@ -311,6 +313,7 @@ impl NodeInner {
         }
         attached.insert(key.clone(), None);
         let attachment = Attachment::new(container.name.clone(), container.namespace.clone(), addr);
+        applied.redirects.installed = None;
         self.overlay.attach(&attachment).await?;
         attached.insert(key, namespace);
         if is_privileged(addr) {

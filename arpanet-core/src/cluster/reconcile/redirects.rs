@@ -25,6 +25,8 @@ const START_TIME: Duration = Duration::from_secs(5);
 pub(super) struct AppliedRedirects {
     /// By the former address, the target, and since when its claim is missing.
     entries: BTreeMap<Ipv4Addr, (Claim, Option<Instant>)>,
+    /// The redirects that all attached containers have. `None` after a change of the attachments.
+    pub(super) installed: Option<BTreeMap<Ipv4Addr, AppAddr>>,
     is_current: bool,
 }
 
@@ -126,9 +128,13 @@ impl NodeInner {
         }
         let entries = applied.entries.iter().map(|(ip, it)| (*ip, it.0.addr));
         let redirects: BTreeMap<Ipv4Addr, AppAddr> = entries.collect();
+        if applied.is_current && applied.installed.as_ref() == Some(&redirects) {
+            return;
+        }
         applied.is_current = false;
         let result = self.overlay.set_redirects(&redirects).await;
         applied.is_current = result.is_ok();
+        applied.installed = Some(redirects);
         report.add_result(result);
     }
 }

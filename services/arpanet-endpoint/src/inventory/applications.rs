@@ -63,18 +63,28 @@ struct Entry<'a> {
 pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<ContainerSet>) {
     let site = &inventories.site;
     let mut changes = site.nodes.subscribe();
+    let mut major_changes = inventories.major_changes.subscribe();
+    major_changes.mark_changed();
     let circumstances = || (site.cluster.has_quorum(), site.cluster.failover_settings());
     loop {
         let earlier = circumstances();
-        let current = apply(&site.cluster, inventories.snapshot());
-        hidden.send_if_modified(|earlier| std::mem::replace(earlier, current) != *earlier);
-        // Each snapshot reads all containers, so the changes of a large cluster are handled together.
-        let count = site
-            .nodes()
-            .containers()
-            .count()
-            .try_into()
-            .unwrap_or(u32::MAX);
+        let had_major_change = major_changes.borrow_and_update().has_changed();
+        let snapshot = inventories.snapshot();
+        // The search reads all containers. Only data, removals and stops can hide one, and each change of data is a major one.
+        let Removals { pending, stops } = &snapshot.removals;
+        if had_major_change
+            || major_changes.borrow().has_changed()
+            || !(pending.is_empty() && stops.is_empty() && hidden.borrow().is_empty())
+        {
+            let current = hide(&site.cluster, &snapshot);
+            hidden.send_if_modified(|earlier| std::mem::replace(earlier, current) != *earlier);
+        }
+        // The readers of the applications also read all containers, so the changes of a large cluster are handled together.
+        let counts = snapshot
+            .members()
+            .map(|member| member.inventory.containers.len());
+        let count = counts.sum::<usize>().try_into().unwrap_or(u32::MAX);
+        apply(&site.cluster, snapshot);
         let earliest = Instant::now() + PAUSE_PER_CONTAINER * count;
         while timeout(RECHECK_INTERVAL, changes.changed()).await.is_err()
             && circumstances() == earlier
@@ -110,23 +120,29 @@ pub async fn observe_applications(cluster: Cluster) -> arpanet_core::Result<()> 
         removals.stops.retain(|stop| {
             !(members.iter()).any(|member| member.inventory.settled.contains(&stop.id))
         });
-        apply(&cluster, Snapshot::new(&cluster, members, removals));
+        let snapshot = Snapshot::new(&cluster, members, removals);
+        hide(&cluster, &snapshot);
+        apply(&cluster, snapshot);
         sleep(OBSERVER_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Reports a snapshot to the cluster logic, and returns the containers that must get no traffic.
-///
-/// The applications are costly, and most nodes never read them, so their first reader computes them.
-fn apply(cluster: &Cluster, snapshot: Snapshot) -> ContainerSet {
+/// Reports the containers that must get no traffic to the cluster logic, and returns them.
+fn hide(cluster: &Cluster, snapshot: &Snapshot) -> ContainerSet {
     let hidden = snapshot.without_traffic();
     let names = (hidden.iter()).filter_map(|(node, name)| Some((*node, name.parse().ok()?)));
     cluster.set_hidden_containers(names.collect());
+    hidden
+}
+
+/// Reports the kept networks and the applications to the cluster logic.
+///
+/// The applications are costly, and most nodes never read them, so their first reader computes them.
+fn apply(cluster: &Cluster, snapshot: Snapshot) {
     let networks = (snapshot.members()).flat_map(|member| member.inventory.kept_networks.clone());
     cluster.set_kept_networks(networks.collect());
     cluster.set_applications_with(move || summarize(&snapshot));
-    hidden
 }
 
 fn summarize(snapshot: &Snapshot) -> Applications {

@@ -27,6 +27,9 @@ const VOLATILE_KINDS: [&str; 2] = ["containers", "kept-networks"];
 /// JSON texts by their keys.
 pub(super) type Records = BTreeMap<String, String>;
 
+/// The records of all nodes, as discovery has them.
+pub(super) type Published = BTreeMap<(NodeAddr, RecordKey), Record>;
+
 /// The parsed lists of containers, by their keys. A deploy changes few of them at a time.
 pub(super) type ContainerLists = BTreeMap<String, Vec<ContainerSummary>>;
 
@@ -98,7 +101,7 @@ pub(super) fn encode(inventory: &Inventory, earlier: &Records) -> Records {
     let settled = inventory.settled.iter().map(|id| (id, id));
     add_lists(&mut records, "settled", settled);
     for key in earlier.keys() {
-        if VOLATILE_KINDS.contains(&key.split('/').nth(1).unwrap_or_default()) {
+        if is_volatile(key) {
             records
                 .entry(key.clone())
                 .or_insert_with(|| EMPTY_LIST.to_owned());
@@ -108,6 +111,10 @@ pub(super) fn encode(inventory: &Inventory, earlier: &Records) -> Records {
     let index = json!(Index { info, keys }).to_string();
     records.insert(INDEX_KEY.to_owned(), index);
     records
+}
+
+fn is_volatile(key: &str) -> bool {
+    VOLATILE_KINDS.contains(&key.split('/').nth(1).unwrap_or_default())
 }
 
 fn add_lists<'a>(
@@ -142,21 +149,58 @@ fn merge<'a>(stored: &'a Records, published: impl Fn(&str) -> Option<&'a str>) -
 }
 
 /// Selects the records of one node, and [merges](merge) them with the `stored` ones.
-pub(super) fn of_node(
+pub(super) fn of_node(node: NodeAddr, all: &Published, stored: &Records) -> Option<Records> {
+    merge(stored, |key| published_text(node, all, key))
+}
+
+fn published_text<'a>(node: NodeAddr, all: &'a Published, key: &str) -> Option<&'a str> {
+    str::from_utf8(&all.get(&(node, key.to_owned()))?.value).ok()
+}
+
+/// Returns the records with the `changed` keys, if all of them only replace `stored` lists of the [`VOLATILE_KINDS`].
+pub(super) fn replaced_lists(
     node: NodeAddr,
-    all: &BTreeMap<(NodeAddr, RecordKey), Record>,
+    all: &Published,
     stored: &Records,
+    changed: &BTreeSet<RecordKey>,
 ) -> Option<Records> {
-    merge(stored, |key| {
-        str::from_utf8(&all.get(&(node, key.to_owned()))?.value).ok()
-    })
+    if published_text(node, all, INDEX_KEY)? != stored.get(INDEX_KEY)? {
+        return None;
+    }
+    let replacement = |key: &RecordKey| {
+        let text = published_text(node, all, key)?;
+        (is_volatile(key) && stored.contains_key(key)).then(|| (key.clone(), text.to_owned()))
+    };
+    changed.iter().map(replacement).collect()
+}
+
+/// Applies the result of [`replaced_lists`] to the arguments and the result of [`decode_with`], without reading the other lists.
+pub(super) fn patch(
+    inventory: &mut Inventory,
+    records: &mut Records,
+    parsed: &mut ContainerLists,
+    replaced: Records,
+) {
+    let mut ids = BTreeSet::new();
+    for (key, text) in replaced {
+        if let Some(list) = parsed.get_mut(&key) {
+            let earlier = std::mem::replace(list, parse(&text));
+            ids.extend(earlier.iter().chain(&*list).map(|known| known.id.clone()));
+        }
+        records.insert(key, text);
+    }
+    for id in ids {
+        // A container can have moved to another list.
+        match parsed.values().flatten().rfind(|known| known.id == id) {
+            Some(known) => inventory.containers.insert(id, known.clone()),
+            None => inventory.containers.remove(&id),
+        };
+    }
+    inventory.kept_networks = items(records, "kept-networks").collect();
 }
 
 /// Returns the inventory that a node has published, without stored records.
-pub(crate) fn published_by(
-    node: NodeAddr,
-    all: &BTreeMap<(NodeAddr, RecordKey), Record>,
-) -> Inventory {
+pub(crate) fn published_by(node: NodeAddr, all: &Published) -> Inventory {
     decode(&of_node(node, all, &Records::new()).unwrap_or_default())
 }
 
@@ -278,6 +322,61 @@ mod tests {
         // After a failed write, the earlier value is unknown.
         assert_eq!(step("", "[1]"), Some(Step::Lists));
         assert_eq!(step("", "[]"), Some(Step::ShorterLists));
+    }
+
+    #[test]
+    fn a_patch_has_the_result_of_a_full_reading() {
+        let list = |containers: &[(&str, &str)]| {
+            let summary = |(id, name): &(&str, &str)| json!({"id": id, "name": name, "image": "web", "created": 0, "is_running": true, "labels": {}});
+            json!(Vec::from_iter(containers.iter().map(summary))).to_string()
+        };
+        let keys = ["containers/0/0", "containers/0/1", "kept-networks/0/0"];
+        let [first, second, networks] = &keys.map(|key| format!("{INVENTORY_PREFIX}{key}"));
+        let empty = [first, second, networks].map(|key| (key.clone(), String::new()));
+        let (mut stored, mut parsed) =
+            (encode(&inventory(1), &empty.into()), ContainerLists::new());
+        let mut patched = decode_with(&stored, &mut parsed);
+        for (key, text, count) in [
+            (first, list(&[("1", "web"), ("2", "db")]), 2),
+            (second, list(&[("2", "moved")]), 2),
+            (first, list(&[("1", "renamed")]), 2),
+            (networks, json!(["shop_default"]).to_string(), 2),
+            (second, "invalid".to_owned(), 1),
+        ] {
+            patch(
+                &mut patched,
+                &mut stored,
+                &mut parsed,
+                [(key.clone(), text)].into(),
+            );
+            assert_eq!(
+                (&patched, patched.containers.len()),
+                (&decode(&stored), count)
+            );
+        }
+    }
+
+    #[test]
+    fn only_volatile_lists_that_the_index_names_are_patched() {
+        let (node, mut keeping) = ("0.1".parse().unwrap(), inventory(1));
+        keeping.kept_networks.insert("shop_default".to_owned());
+        let stored = encode(&keeping, &Records::new());
+        let is_patched = |key: &str, missing: &str| {
+            let mut records = stored.clone();
+            records.insert(key.to_owned(), EMPTY_LIST.to_owned());
+            records.remove(missing);
+            let all = records
+                .into_iter()
+                .map(|(key, text)| ((node, key), Record::new(text.into())));
+            replaced_lists(node, &all.collect(), &stored, &[key.to_owned()].into()).is_some()
+        };
+        let [networks, volumes] =
+            ["kept-networks", "volumes"].map(|kind| lists(&stored, kind).next().unwrap().0);
+        assert!(is_patched(networks, ""));
+        assert!(!is_patched(networks, networks) && !is_patched(networks, INDEX_KEY));
+        for key in [volumes.as_str(), INDEX_KEY, "endpoint/containers/0/0"] {
+            assert!(!is_patched(key, ""), "{key}");
+        }
     }
 
     #[test]

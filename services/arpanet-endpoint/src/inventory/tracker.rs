@@ -129,16 +129,65 @@ impl NodeSource for Mutex<Tracker> {
 }
 
 impl Tracker {
-    /// Calls [`update`](Self::update) with the current roster.
+    /// Calls [`update`](Self::update) with the current roster, unless a [patch](Self::try_patch) suffices.
     ///
     /// Returns false and does nothing if the roster is not available at once. This project's backends always have it.
     fn try_update(&mut self) -> bool {
+        if self.try_patch().is_some() {
+            return true;
+        }
         let discovery = self.inventories.site.cluster.discovery();
         let Some(roster) = discovery.roster().now_or_never() else {
             return false;
         };
         self.update(&roster.unwrap_or_default());
         true
+    }
+
+    /// Applies changes that only [replace lists](records::replaced_lists). Returns `None` and does nothing if there are others.
+    ///
+    /// Each node gets dozens of these changes from each deploy, so their cost must not include that of unchanged records.
+    fn try_patch(&mut self) -> Option<()> {
+        let (changed, published) = (&self.discovered.changed, &self.discovered.records);
+        if self.is_node_away || !changed.members.is_empty() {
+            return None;
+        }
+        let mut patches = BTreeMap::new();
+        for (address, keys) in &changed.records {
+            let stored = &self.seen.get(address)?.stored.records;
+            patches.insert(
+                *address,
+                records::replaced_lists(*address, published, stored, keys)?,
+            );
+        }
+        let mut nodes = Nodes::clone(&self.inventories.site.nodes.borrow());
+        for (address, replaced) in patches {
+            if let Some(seen) = self.seen.get_mut(&address)
+                && let Some(node) = nodes.by_address.get_mut(&address)
+            {
+                let earlier = Arc::clone(&seen.inventory);
+                let inventory = Arc::make_mut(&mut seen.inventory);
+                records::patch(
+                    inventory,
+                    &mut seen.stored.records,
+                    &mut seen.lists,
+                    replaced,
+                );
+                let is_urgent = node_files::is_urgent(&earlier, inventory);
+                node.inventory = Some(Arc::clone(&seen.inventory));
+                self.note_change(address, is_urgent);
+            }
+        }
+        self.finish_update(Arc::new(nodes));
+        Some(())
+    }
+
+    fn finish_update(&mut self, nodes: Arc<Nodes>) {
+        self.inventories.site.nodes.send_replace(nodes);
+        if std::mem::take(&mut self.has_major_change) || self.is_node_away {
+            self.inventories.major_changes.send_replace(());
+        }
+        self.discovered.changed.clear();
     }
 
     fn take_due_contents(&mut self) -> Contents {
@@ -202,17 +251,13 @@ impl Tracker {
         let former = self.former.iter();
         let former = former.map(|(address, node)| (*address, Arc::clone(&node.inventory)));
         *self.inventories.former.lock() = former.collect();
-        site.nodes.send_replace(Arc::clone(&nodes));
-        if std::mem::take(&mut self.has_major_change) || is_node_away {
-            self.inventories.major_changes.send_replace(());
-        }
+        self.is_node_away = is_node_away;
+        self.finish_update(Arc::clone(&nodes));
         for engine in earlier.engines() {
             if nodes.engine(engine.node).is_none() && engine.node != site.local.node {
                 engine.down.cancel();
             }
         }
-        self.discovered.changed.clear();
-        self.is_node_away = is_node_away;
     }
 
     fn update_inventory(
@@ -226,7 +271,7 @@ impl Tracker {
             .get(&address)
             .filter(|node| key.is_none() || node.stored.key == key);
         let earlier = earlier.map(|node| Arc::clone(&node.inventory));
-        if !self.discovered.changed.contains(&address) && earlier.is_some() {
+        if !self.discovered.changed.contains(address) && earlier.is_some() {
             return earlier;
         }
         let current = self.read_inventory(address, key, is_up);

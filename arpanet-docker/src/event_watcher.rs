@@ -35,8 +35,8 @@ const KILLED: ContainerState = ContainerState::Exited { code: 137 };
 /// Interval of full synchronizations, independent of events.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A running container changes only with an event, so only one of this many synchronizations inspects it.
-const RESYNCS_PER_INSPECTION: u32 = 10;
+/// A running container changes only with an event, so this many synchronizations share the inspections of all of them.
+const RESYNCS_PER_INSPECTION: usize = 10;
 
 /// How far back events are requested after a reconnection, so that none is missed.
 const EVENT_OVERLAP: Duration = Duration::from_secs(1);
@@ -230,7 +230,7 @@ impl WatcherTask {
         let mut resync_interval = interval(RESYNC_INTERVAL);
         resync_interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         resync_interval.tick().await;
-        let mut resyncs = 0;
+        let mut last_inspected = String::new();
         loop {
             tokio::select! {
                 event = events.next() => match event {
@@ -252,12 +252,11 @@ impl WatcherTask {
                     let ids: BTreeSet<String> = listed?.into_iter().collect();
                     let deleted: Vec<String> =
                         self.names_by_id.keys().filter(|id| !ids.contains(*id)).cloned().collect();
-                    missing.get_or_insert_with(|| ids.iter().chain(&deleted).cloned().collect());
-                    let skipped = match resyncs % RESYNCS_PER_INSPECTION {
-                        0 => BTreeSet::new(),
-                        _ => self.running_ids(),
+                    let skipped = match missing {
+                        None => BTreeSet::new(),
+                        Some(_) => without_next_share(self.running_ids(), &mut last_inspected),
                     };
-                    resyncs += 1;
+                    missing.get_or_insert_with(|| ids.iter().chain(&deleted).cloned().collect());
                     for id in ids.difference(&skipped).cloned().chain(deleted) {
                         self.inventory.watched.forget(&id);
                         queue.push(&self.inventory, id, Duration::ZERO);
@@ -393,6 +392,16 @@ impl WatcherTask {
     }
 }
 
+/// Removes the running containers whose turn for an inspection has come, and advances `last_inspected` past their ids.
+fn without_next_share(ids: BTreeSet<String>, last_inspected: &mut String) -> BTreeSet<String> {
+    let mut ids = Vec::from_iter(ids);
+    let start = ids.partition_point(|id| id <= last_inspected);
+    ids.rotate_left(start);
+    let waiting = ids.split_off(ids.len().div_ceil(RESYNCS_PER_INSPECTION));
+    *last_inspected = ids.pop().unwrap_or_default();
+    waiting.into_iter().collect()
+}
+
 fn attribute<'a>(event: &'a EventMessage, name: &str) -> Option<&'a str> {
     Some(event.actor.as_ref()?.attributes.as_ref()?.get(name)?)
 }
@@ -437,6 +446,20 @@ fn changed_container(event: EventMessage) -> Option<String> {
 mod tests {
     use super::*;
     use bollard::models::EventActor;
+
+    #[test]
+    fn ten_synchronizations_inspect_all_running_containers_in_equal_shares() {
+        for (count, share) in [(0, 0), (1, 1), (25, 3), (30, 3)] {
+            let ids = BTreeSet::from_iter((0..count).map(|number| format!("{number}")));
+            let (mut inspected, mut last) = (BTreeSet::new(), "17".to_owned());
+            for _ in 0..10 {
+                let due = &ids - &without_next_share(ids.clone(), &mut last);
+                assert_eq!(due.len(), share);
+                inspected.extend(due);
+            }
+            assert_eq!(inspected, ids);
+        }
+    }
 
     #[test]
     fn ignores_events_that_do_not_change_a_container() {

@@ -22,7 +22,7 @@ use crate::system::System;
 /// The numbers of hosts and of containers.
 pub(crate) const SIZES: [(u8, usize); 2] = [(3, 30), (12, 300)];
 const MAX_HOSTS: usize = SIZES[1].0 as usize;
-/// The interval at which an idle node lists its containers and networks. Each tenth time, it also inspects all containers.
+/// The interval at which an idle node lists its containers and networks, and inspects a tenth of its containers.
 const IDLE_TIME: Duration = Duration::from_secs(60);
 /// The idle work is measured for this time before each round of deploys.
 const BASELINE_TIME: Duration = Duration::from_secs(12);

@@ -240,7 +240,7 @@ impl RecordIndex {
         self.mark_claim_changed(&claim, decoded.record.suspended);
     }
 
-    /// Notes the addition or removal of a claim, while the index lacks that claim.
+    /// Notes the addition or removal of a claim. Call this before the addition, or after the removal.
     ///
     /// A deploy claims each address under several names. Only the first and the last of these claims change the routes to their node.
     fn mark_claim_changed(&mut self, claim: &Claim, is_suspended: bool) {

@@ -65,7 +65,7 @@ impl GossipEngine {
 
     /// Like [`poll_transmit`](Self::poll_transmit), but returns the fragments of a new push together, so that they wake their receiver once.
     ///
-    /// Retries stay single, because a firewall or a faulty network card can drop a batch as one long datagram.
+    /// A firewall or a faulty network card can drop a batch as one long datagram. So retries are sent singly, unless a new push is waiting, too.
     pub(crate) fn poll_batch(&mut self) -> Option<(SocketAddr, Vec<Vec<u8>>)> {
         let to = self.transmits.front()?.to;
         let count = match self.has_new_push {

@@ -70,7 +70,8 @@ pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<
         let earlier = circumstances();
         let had_major_change = major_changes.borrow_and_update().has_changed();
         let snapshot = inventories.snapshot();
-        // The search reads all containers. Only data, removals and stops can hide one, and each change of data is a major one.
+        // `hide` reads all containers, so it runs only if its result can differ. Only duplicate data, removals and stops hide a
+        // container, and each change of a container with data is a major change.
         let Removals { pending, stops } = &snapshot.removals;
         if had_major_change
             || major_changes.borrow().has_changed()

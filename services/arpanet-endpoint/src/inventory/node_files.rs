@@ -199,6 +199,8 @@ impl NodeFiles {
 }
 
 /// Whether the loss of a change in a power cut of all hosts could endanger data, or undo a command, while its node stays down.
+///
+/// The search for duplicates also depends on this: it must be true for each change of a container with data.
 pub(super) fn is_urgent(old: &Inventory, new: &Inventory) -> bool {
     let must_not_fail_over = |earlier: &ContainerSummary| {
         let is_stopped =

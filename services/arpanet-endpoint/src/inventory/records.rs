@@ -174,7 +174,7 @@ pub(super) fn replaced_lists(
     changed.iter().map(replacement).collect()
 }
 
-/// Applies the result of [`replaced_lists`] to the arguments and the result of [`decode_with`], without reading the other lists.
+/// Updates an inventory, its records and its parsed lists with the [replaced lists](replaced_lists). Parses no other list of containers.
 pub(super) fn patch(
     inventory: &mut Inventory,
     records: &mut Records,

@@ -4,7 +4,7 @@
 //! that is complete up to `from` is complete up to `to` afterwards (its *watermark*).
 //!
 //! Records are signed, ranges are not. A range therefore affects only what a node still requests. It ends at the
-//! newest authenticated record at most, and it never removes a record.
+//! newest record with a valid signature at most, and it never removes a record.
 //!
 //! A newer record replaces an older one with the same key. A *tombstone* is a record without a value, which removes
 //! the older one. Tombstones are dropped when the owner has published its *inventory*: a signed list of the versions
@@ -214,7 +214,7 @@ impl RecordStore {
         }
     }
 
-    /// Applies a delta from another member. `verify` checks that a new record is from its owner.
+    /// Applies a delta from another member. `verify` checks the signature of each new record.
     pub(crate) fn apply(
         &mut self,
         owner: NodeAddr,

@@ -299,13 +299,13 @@ impl GossipEngine {
                 self.handle_ack(node, id, objection.map(|objection| *objection), now)
             }
             GossipMessage::Push { id, delta } => {
-                if self.apply_delta(sender, &delta, now) {
+                if self.apply_delta(node, &delta, now) {
                     self.send_message(node, &GossipMessage::ack(id));
                 }
             }
             GossipMessage::RecordsDelta { delta } => {
                 // The change may be unknown to other members, too.
-                if self.apply_delta(sender, &delta, now) {
+                if self.apply_delta(node, &delta, now) {
                     self.sync_soon(now);
                 }
             }

@@ -167,7 +167,7 @@ fn messages_of_a_member_change_no_other_records() {
         let mut insider = Insider(StdRng::seed_from_u64(seed));
         let mut now = Duration::ZERO;
         for owner in [3, 4] {
-            assert!(engine.apply_delta((&node_id(owner)).into(), &signed_delta(owner, 2), now));
+            assert!(engine.apply_delta(node_addr(owner), &signed_delta(owner, 2), now));
         }
         while engine.poll_event().is_some() {}
         for _ in 0..300 {

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use super::anti_entropy::SyncScope;
 use super::{GossipEngine, GossipEvent, OperationId};
 use crate::config::ms;
-use crate::link_table::SenderId;
 use crate::record::{MAX_RECORDS_PER_NODE, MAX_VALUE_BYTES, validate_key};
 use crate::store::{Changes, DeltaResult, INVENTORY_KEY};
 use crate::wire::{self, Delta, SignedRecord};
@@ -122,9 +121,7 @@ impl GossipEngine {
     }
 
     /// Applies a delta from a member. Returns whether it was valid.
-    ///
-    /// A signature costs more than all other work for a record. It is verified only for forwarded records, because a link proves its sender.
-    pub(super) fn apply_delta(&mut self, from: SenderId, delta: &Delta, now: Duration) -> bool {
+    pub(super) fn apply_delta(&mut self, from: NodeAddr, delta: &Delta, now: Duration) -> bool {
         let Some(owner) = wire::node_addr(delta.owner) else {
             return false;
         };
@@ -132,9 +129,8 @@ impl GossipEngine {
             return false;
         };
         let previous_newest = self.store.newest_version(owner);
-        let is_from_owner = self.links.node_id(from) == Some(owner_id);
         let delta_result = self.store.apply(owner, delta, now, |record| {
-            is_from_owner || record.is_signed_by(&self.cluster, &owner_id)
+            record.is_signed_by(&self.cluster, &owner_id)
         });
         match delta_result {
             DeltaResult::Changes(changes) => {
@@ -143,7 +139,7 @@ impl GossipEngine {
                     self.raise_start_count(now);
                 }
                 if self.store.has_gap(owner) {
-                    self.schedule_gap_sync(owner, from.node, now);
+                    self.schedule_gap_sync(owner, from, now);
                 }
                 true
             }

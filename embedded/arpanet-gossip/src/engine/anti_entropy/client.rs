@@ -375,7 +375,7 @@ impl GossipEngine {
         if session.request_id != id || session.peer != Some(node) {
             return;
         }
-        let Some(mut next) = next else {
+        let Some(next) = next else {
             return self.next_stage(now);
         };
         match session.scope {
@@ -401,18 +401,8 @@ impl GossipEngine {
                 }
             }
             SyncScope::Full => {
-                let is_same_owner =
-                    matches!(session.stage, SyncStage::Records(from) if from == next);
                 if !self.makes_progress(next) {
-                    // An owner's records can have invalid signatures. That must not withhold those of the owners after it.
-                    let later = self
-                        .store
-                        .digests_from(next)
-                        .find(|digest| digest.owner > next);
-                    match later.filter(|_| is_same_owner) {
-                        Some(digest) => next = digest.owner,
-                        None => return self.next_stage(now),
-                    }
+                    return self.next_stage(now);
                 }
             }
         }

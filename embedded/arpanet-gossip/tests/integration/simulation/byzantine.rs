@@ -109,25 +109,23 @@ fn false_ranges_do_not_block_later_records() {
     }
 }
 
+/// A copy of a node's disk has the keys of all its links, so a link does not prove the owner of a record.
 #[test]
-fn invalid_signatures_count_only_from_their_owner_and_block_no_other_records() {
+fn invalid_signatures_count_not_even_from_their_owner_and_block_no_other_records() {
     let (witness, attacker, correct, absent) = (1, 2, 3, 4);
     let mut world = GossipWorld::connected(1, 4);
     world.run(secs(5));
     world.kill(absent);
     world.call(attacker, |engine, _| engine.sign_with_wrong_key());
-    // These need more than one response.
-    for number in 0..200 {
-        world.publish(attacker, &format!("key/{number}"), &"x".repeat(900));
-    }
+    world.publish(attacker, "key/0", "forged");
     world.publish(correct, "web", "1");
     world.run(secs(5));
-    assert!(world.record(witness, attacker, "key/0").is_some());
 
-    world.kill(attacker);
     world.kill(correct);
     world.restart(absent);
-    world.run(secs(10));
+    world.run(secs(60));
     assert!(world.record(absent, correct, "web").is_some());
-    assert!(world.record(absent, attacker, "key/0").is_none());
+    for node in [witness, absent] {
+        assert!(world.record(node, attacker, "key/0").is_none());
+    }
 }

@@ -118,7 +118,7 @@ pub const PLACEMENT: &str = "arpanet.placement";
 pub const PUBLISHED: &str = "arpanet.placement.published";
 /// The item of [`INGRESS`] that stands for the container's published ports.
 pub const ALL_PUBLISHED_PORTS: &str = "ports";
-/// Environment variable with Weave's network settings.
+/// Environment variable with Weave's network settings. It has no effect on a container with the label [`REVISION`].
 pub const WEAVE_CIDR: &str = "WEAVE_CIDR";
 
 /// Limits the reported problems of a list of ports.

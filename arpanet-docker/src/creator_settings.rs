@@ -6,6 +6,7 @@ use arpanet_core::label::{self, WEAVE_CIDR};
 use bollard::models::ContainerInspectResponse;
 
 use crate::image::{ImageDefaults, LABEL_PREFIX};
+use crate::spec::SPEC_LABEL;
 
 /// Labels and variables that request addresses and services, without those of the image.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -49,7 +50,12 @@ pub(crate) fn from_container(
     ignored.retain(|name| image.is_none() || label::is_parsed(name));
     ignored.retain(|name| name != label::FORMER_ADDRESSES);
 
-    let mut weave_cidr = env_value(&config.env.unwrap_or_default(), WEAVE_CIDR).map(str::to_owned);
+    // A PaaS passes the variables of its customers to `apply` and to `run`, so none of them may grant an address.
+    let is_set = |name: &&str| labels.get(*name).is_some_and(|value| !value.is_empty());
+    let is_from_spec = [label::REVISION, SPEC_LABEL].iter().any(is_set);
+    let mut weave_cidr = env_value(&config.env.unwrap_or_default(), WEAVE_CIDR)
+        .filter(|_| !is_from_spec)
+        .map(str::to_owned);
     if let Some(value) = &weave_cidr
         && image.is_none_or(|image| image.sets_weave_cidr(value))
     {

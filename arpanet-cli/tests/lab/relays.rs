@@ -10,7 +10,7 @@ use arpanet_netlink::Namespace;
 
 use crate::encryption::capture;
 use crate::tcp_stream::{EchoStream, check_stalls};
-use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, block_on, previous_release};
+use crate::test_lab::{BINARY, SEED, TestLab, assert_contains, block_on, fourth_release};
 use crate::waiting::{
     check_for, wait_for, wait_for_eq, wait_for_success, wait_for_text, wait_for_within,
 };
@@ -300,10 +300,10 @@ fn the_kernel_takes_a_relay_for_a_cut_and_for_its_blocked_port() {
     );
 }
 
-#[arpanet_live::needs(root, previous)]
+#[arpanet_live::needs(root, fourth-release)]
 #[test]
-fn a_node_of_the_previous_release_is_no_relay_and_works_as_before() {
-    let (lab, old) = (TestLab::start(4), previous_release());
+fn a_node_of_the_fourth_release_is_no_relay_and_works_as_before() {
+    let (lab, old) = (TestLab::start(4), fourth_release());
     lab.run("node1", &format!("{old} boot 0.1 Apples"));
     for number in 2..=4 {
         lab.arpanet2(

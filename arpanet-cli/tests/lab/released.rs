@@ -343,6 +343,24 @@ fn json_keys_of_applications() {
         "drain 0.2 --move --volumes --dry-run",
     ]);
 
+    let spec = r#"{"name": "blog/db", "container": {"image": "arpanet2-lab", "command": ["sh", "-c", "echo started; exec sleep 3600"], "mounts": ["data:/data"], "stop_grace": {"secs": 0, "nanos": 0}}}"#;
+    let apply = format!(r#"POST /v1/deployments {{"spec": {spec}}}"#);
+    recorder.record(&[
+        &format!(r#"POST /v1/deployments {{"spec": {spec}, "dry_run": true}}"#),
+        &apply,
+    ]);
+    wait_for_text(r#""running":1"#, || {
+        request(&recorder.lab, "GET /v1/deployments/blog/db")
+    });
+    recorder.record(&[
+        "GET /v1/deployments",
+        "GET /v1/deployments/blog/db",
+        "GET /v1/deployments/blog/db/logs",
+        "GET /v1/volumes",
+        &format!(r#"POST /v1/commands {{"spec": {spec}, "command": ["echo", "done"]}}"#),
+        "DELETE /v1/deployments/blog/db",
+    ]);
+
     // A crash, a duplicate and an obstacle add their optional keys.
     start(&recorder.lab, "job", "arpanet2-lab false");
     recorder.lab.docker("node2", "volume create copy");

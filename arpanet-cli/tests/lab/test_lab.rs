@@ -9,9 +9,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::process::Output;
+use std::sync::Arc;
 use std::thread;
 
+use arpanet_client::NodeClient;
 use arpanet_consul::agent::find_program;
+use arpanet_core::Deployments;
+use arpanet_core::deployment::{Applied, ServiceSpec};
 use arpanet_lab::{DockerVariant, HostSupervisorCommand, Lab, LabConfig, StopMode};
 use arpanet_netlink::Namespace;
 use arpanet_test_support::weave_router;
@@ -93,6 +97,12 @@ pub(crate) fn second_release() -> String {
 pub(crate) fn third_release() -> String {
     let program = std::env::var("ARPANET_THIRD_RELEASE");
     program.expect("ARPANET_THIRD_RELEASE; see .ci/previous-release")
+}
+
+/// Returns the program of the fourth release, 0.1.3.
+pub(crate) fn fourth_release() -> String {
+    let program = std::env::var("ARPANET_FOURTH_RELEASE");
+    program.expect("ARPANET_FOURTH_RELEASE; see .ci/previous-release")
 }
 
 /// Returns the program of a real weave router, if `ARPANET_WEAVER` is set.
@@ -411,6 +421,18 @@ impl TestLab {
 impl TestLab {
     pub(crate) fn host_path(&self, host: &str, path: &Path) -> PathBuf {
         self.hosts.host_path(host, path).unwrap()
+    }
+
+    /// Returns the service API of a host's agent.
+    pub(crate) fn deployments(&self, host: &str) -> Arc<dyn Deployments> {
+        let socket = self.host_path(host, Path::new("/run/arpanet2/agent.sock"));
+        NodeClient::new(socket).unwrap().deployments()
+    }
+
+    /// Applies a spec through a host's agent, and waits for the result.
+    pub(crate) fn apply(&self, host: &str, spec: &ServiceSpec) -> arpanet_core::Result<Applied> {
+        let deployments = self.deployments(host);
+        block_on(|| async { deployments.apply(spec).await?.finished().await })
     }
 
     pub(crate) fn namespace(&self, host: &str) -> Namespace {

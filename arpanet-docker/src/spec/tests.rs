@@ -301,6 +301,24 @@ fn ignores_build_arguments() {
     assert_eq!(inspected.container.problems.len(), 1);
 }
 
+#[test]
+fn ignores_the_variables_of_a_container_from_a_spec() {
+    for (name, value, has_address) in [
+        (label::REVISION, "0123", false),
+        (SPEC_LABEL, "unreadable", false),
+        (label::REVISION, "", true),
+    ] {
+        let body = ContainerCreateBody {
+            env: Some(vec!["WEAVE_CIDR=10.3.0.9/8".to_owned()]),
+            labels: Some([(name.to_owned(), value.to_owned())].into()),
+            ..ContainerCreateBody::default()
+        };
+        let container = read(&inspected(body, "shop-web-1")).container;
+        assert_eq!(!container.spec.nets.is_empty(), has_address);
+        assert!(container.problems.is_empty());
+    }
+}
+
 /// Returns a container with the labels in a file of `fixtures/state`.
 fn with_stored_labels(file: &std::path::Path, name: &str) -> ContainerInspectResponse {
     let labels = std::fs::read(file).unwrap();

@@ -150,7 +150,7 @@ impl Endpoint {
         let mut parameters = Parameters::default();
         parameters.query.set("name", name);
         let body = Request::post("").json(&body).take_json().await?;
-        let creation = api::create(Arc::clone(&self.api), parameters, body, false);
+        let creation = api::create(Arc::clone(&self.api), parameters, body, api::Client::Other);
         Ok(self.api.services.site.complete(creation).await?)
     }
 

@@ -6,7 +6,7 @@
 use proc_macro::{Ident, TokenStream, TokenTree};
 
 /// CONTRIBUTING.md describes each of these.
-const NAMES: [&str; 18] = [
+const NAMES: [&str; 19] = [
     "root",
     "docker",
     "current-docker",
@@ -20,6 +20,7 @@ const NAMES: [&str; 18] = [
     "previous",
     "second-release",
     "third-release",
+    "fourth-release",
     "faketime",
     "qemu",
     "wireguard",

@@ -3,12 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use arpanet_client::NodeClient;
 use arpanet_core::ErrorKind;
 use arpanet_core::deployment::ServiceSpec;
 use arpanet_core::runtime::ContainerSpec;
@@ -20,7 +18,7 @@ use super::prunes::IMAGE_WITH_LINK;
 use super::{HOSTS, wait_for_all_engines};
 use crate::deputies::wait_for_deputies;
 use crate::test_lab::{
-    BINARY, SEED, TestLab, assert_contains, block_on, previous_release, third_release,
+    BINARY, SEED, TestLab, assert_contains, fourth_release, previous_release, third_release,
 };
 use crate::waiting::{TIMEOUT, wait_for_eq, wait_for_success, wait_for_text, wait_for_within};
 
@@ -269,15 +267,6 @@ fn both_releases_deploy_and_move_together() {
     }
     let load = Load::start(&project, &clients);
 
-    // The service API is refused by an upgraded node and by an earlier one.
-    let spec = ServiceSpec::new("blog/web", ContainerSpec::image("arpanet2-lab"));
-    for host in ["node1", "node2"] {
-        let socket = lab.host_path(host, Path::new("/run/arpanet2/agent.sock"));
-        let deployments = NodeClient::new(socket).unwrap().deployments();
-        let error = block_on(|| deployments.apply(&spec)).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Incompatible, "{host}: {error}");
-    }
-
     for (entry, version) in [("node1", 2), ("node3", 3)] {
         deploy(&project, entry, version);
         load.expect_no_failure(&format!("a deploy from {entry}"));
@@ -370,11 +359,45 @@ fn each_release_takes_over_from_the_other() {
     fail_over(&project, "node3");
 }
 
-/// The previous release has stored the uploads, and has given the recipes to the deputies.
+/// A node of 0.1.4 grants the address in the variable, so no further replica may get such a node.
 #[arpanet_live::needs(docker, current-docker, previous)]
 #[test]
+fn a_service_of_apply_keeps_its_replicas_and_loses_the_address_of_its_variable() {
+    let lab = &start_release(&previous_release()).lab;
+    let mut container = ContainerSpec::image("arpanet2-lab").env("WEAVE_CIDR", "10.3.0.9/8");
+    container.command = vec!["sleep".to_owned(), "600".to_owned()];
+    container.stop_grace = Some(Duration::ZERO);
+    let mut spec = ServiceSpec::new("blog/web", container).file("/settings", "Apples");
+    let has_address = |name: &str| {
+        let addresses = lab.docker("node1", &format!("exec {name} ip -4 addr"));
+        addresses.contains("10.3.0.9/8")
+    };
+    let first = lab.apply("node2", &spec.clone().nodes("node1")).unwrap();
+    wait_for_eq(true, || has_address("blog-web-1"));
+
+    upgrade(lab, "node1");
+    wait_for_eq(false, || has_address("blog-web-1"));
+    let repeated = lab.apply("node1", &spec.clone().nodes("node1")).unwrap();
+    assert_eq!(
+        (repeated.changes, repeated.deployment.version),
+        (vec![], first.deployment.version)
+    );
+    spec.replicas = 3;
+    let error = lab
+        .apply("node1", &spec.clone().nodes("node2"))
+        .unwrap_err();
+    assert_contains(&error.to_string(), &["earlier version", "WEAVE_CIDR"]);
+    lab.apply("node1", &spec).unwrap();
+    for number in 1..=3 {
+        assert!(!has_address(&format!("blog-web-{number}")));
+    }
+}
+
+/// That release has stored the uploads, and has given the recipes to the deputies.
+#[arpanet_live::needs(docker, current-docker, fourth-release)]
+#[test]
 fn existing_containers_keep_their_data_and_host_names_through_moves_and_prunes() {
-    let project = start_release(&previous_release());
+    let project = start_release(&fourth_release());
     let lab = &project.lab;
     let file = MOVING_APPLICATION.replace("arpanet2-lab", "app");
     std::fs::write(project.path("compose.yaml"), file).unwrap();
@@ -391,9 +414,15 @@ fn existing_containers_keep_their_data_and_host_names_through_moves_and_prunes()
         lines(&project.run("node1", all))
     };
     let before = host_names();
-    for host in HOSTS {
-        upgrade(lab, host);
+    upgrade(lab, "node1");
+    // The service API is refused by an upgraded node and by an earlier one.
+    let spec = ServiceSpec::new("blog/web", ContainerSpec::image("arpanet2-lab"));
+    for host in ["node1", "node2"] {
+        let error = lab.apply(host, &spec).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Incompatible, "{host}: {error}");
     }
+    upgrade(lab, "node2");
+    upgrade(lab, "node3");
 
     move_container(&project, "node3", ("shop-db-1", "node1"), "--volumes");
     let files = lab.docker(

@@ -1,10 +1,8 @@
 //! The conformance suite of the service API, through the HTTP API of three agents.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_client::NodeClient;
 use arpanet_core::runtime::{Check, ContainerSpec};
 use arpanet_core::{Deployments, ErrorKind, NodeAddr};
 use arpanet_testkit::conformance::{self, DeploymentsHarness};
@@ -16,17 +14,12 @@ use crate::test_lab::{TestLab, block_on};
 
 const NODES: [(&str, &str); 3] = [("node1", "0.1"), ("node2", "0.2"), ("node3", "0.14")];
 
-fn deployments_of(lab: &TestLab, host: &str) -> Arc<dyn Deployments> {
-    let socket = lab.host_path(host, Path::new("/run/arpanet2/agent.sock"));
-    NodeClient::new(socket).unwrap().deployments()
-}
-
 struct Lab(TestLab);
 
 #[async_trait]
 impl DeploymentsHarness for Lab {
     fn deployments(&self, node: usize) -> Arc<dyn Deployments> {
-        deployments_of(&self.0, NODES[node].0)
+        self.0.deployments(NODES[node].0)
     }
 
     fn address(&self, node: usize) -> NodeAddr {
@@ -66,7 +59,7 @@ fn three_agents_conform() {
 fn a_node_without_docker_refuses_services() {
     let lab = TestLab::start(1);
     lab.create_cluster();
-    let deployments = deployments_of(&lab, "node1");
+    let deployments = lab.deployments("node1");
     let error = block_on(|| deployments.list()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unsupported);
     assert!(error.to_string().contains("no Docker engine"), "{error}");

@@ -2,6 +2,7 @@
 
 mod api_guide;
 mod conformance;
+mod engines;
 mod rust_guide;
 mod scenario;
 mod schemathesis;

@@ -165,6 +165,7 @@ fn open_whole(files: &Files) {
             "gossip.json" | "driver.json" | "driver-journal.jsonl" | "labels.json" => {}
             "engine-networks.json" | "endpoint.json" | "endpoint-tags.json" => {}
             "consul/process.json" | "weave/router.json" => {}
+            _ if name.starts_with("endpoint-nodes/") => {}
             _ => assert!(name.starts_with("containers/"), "nothing reads {name}"),
         }
     }

@@ -26,6 +26,7 @@ use crate::error::Result;
 use crate::services::Services;
 use crate::transport::{Request, Response, proxy, response};
 
+pub(crate) use self::compose::Client;
 pub(crate) use self::containers::create::create;
 
 /// The state of this node's clients.
@@ -58,8 +59,9 @@ pub(crate) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
     let (method, path) = (request.method.clone(), request.path.clone());
     let kind = path.split('/').find(|part| !part.is_empty());
     // A command that has just ended can still have containers aside, which hold their images and volumes.
-    if path.ends_with("/prune") || (method == Method::DELETE && kind != Some("containers")) {
-        api.commands.settle(None).await;
+    let is_prune = method == Method::POST && path.ends_with("/prune");
+    if is_prune || (method == Method::DELETE && kind != Some("containers")) {
+        api.commands.settle_all().await;
     }
     match (method.as_str(), path.as_str(), kind.unwrap_or_default()) {
         ("GET" | "HEAD", "/_ping", _) => system::ping(site, request).await,
@@ -98,8 +100,9 @@ pub(crate) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
 
 async fn follow_events(api: &DockerApi, request: Request) -> Result<Response> {
     let filters = request.query.filters();
-    let project = command::project_of(&filters).filter(|_| command::is_from_compose(&request));
-    let follower = project.map(|project| api.commands.note_follower(project));
+    let client = Client::of(&request);
+    let project = command::project_of(&filters).filter(|_| client.is_compose());
+    let follower = project.map(|project| api.commands.note_follower(project, client));
     let response = events::stream(&api.services.inventories, request).await?;
     // The closure lives as long as the stream.
     let keep_follower = move |frame| {

@@ -6,15 +6,15 @@ use arpanet_core::replacement::Suffix;
 use arpanet_core::{ErrorKind, NodeAddr, label};
 
 use super::fit::{ASSUMED_MEMORY_BYTES, Demands, Host};
-use super::global;
 use super::occupants::{self, Creation, Occupant};
 use super::overlap::Succession;
 use super::placement::{Candidate, Needs, Placement, place};
-use super::privileges::warn_about_mounts;
+use super::privileges::{warn_about_address, warn_about_mounts};
 use super::publication::Publication;
 use super::rewrite::Rewrite;
 use super::survey::Survey;
 use super::ties::Ties;
+use super::{global, ownership};
 use crate::docker::{Settings, Volume, is_anonymous};
 use crate::error::Result;
 use crate::files::copies::CopiedFiles;
@@ -72,6 +72,7 @@ impl Plan {
 pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result<Plan> {
     let request = &survey.request;
     let lost_predecessor = check_predecessor(survey)?;
+    ownership::check(survey)?;
     check_no_second_writer(survey)?;
     let global = global::label_of_original(survey, key)?;
     let occupants = occupants::with_creations(survey, creations);
@@ -112,6 +113,7 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
     };
     let settings = rewrite.apply(Stamp {
         key: key.to_owned(),
+        replica: request.shown_name().to_owned(),
         node: node_name.clone(),
         reason,
         group: request.group.clone(),
@@ -136,6 +138,7 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
     }
     clauses.extend(ports.warnings.into_iter().chain(succession.warning));
     clauses.extend(global::suggest_label(survey));
+    clauses.extend(warn_about_address(request));
     clauses.extend(warn_about_mounts(survey, node));
     clauses.extend(warn_about_memory(survey, &candidates, node));
     clauses.extend(warn_about_missing_check(survey));

@@ -15,7 +15,7 @@ use super::occupants::Occupant;
 use super::placement::{Candidate, Constraint};
 use super::request::ContainerRequest;
 use crate::docker::{ApiVersion, Settings, labels};
-use crate::model::{AnyContainer, ContainerSummary, EngineInfo, policy};
+use crate::model::{AnyContainer, Capability, ContainerSummary, EngineInfo, policy};
 use crate::transport::{Node, Nodes};
 use crate::volumes::Disk;
 
@@ -35,6 +35,9 @@ pub(crate) struct Demands {
     runtime: String,
     /// The name of its [restricted](crate::Access::RESTRICTED) access to the endpoint, or else empty.
     socket: String,
+    /// Whether it has the variable `WEAVE_CIDR`, which must have no effect.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    has_plain_weave_cidr: bool,
     /// The version of Docker's API without which an engine would ignore one of its settings.
     min_version: Option<ApiVersion>,
     /// The version in which a client requests it.
@@ -54,6 +57,8 @@ impl Demands {
             cpus: settings.cpus(),
             runtime: settings.runtime().to_owned(),
             socket: restricted_socket_of(settings).unwrap_or_default(),
+            has_plain_weave_cidr: settings.labels().has_revision()
+                && settings.weave_cidr().is_some(),
             min_version: settings.min_version(),
             ..Self::default()
         }
@@ -73,14 +78,20 @@ fn restricted_socket_of(settings: &Settings) -> Option<String> {
     policy::restricted_access(settings.labels()).map(|access| access.to_string())
 }
 
-/// Returns why a node cannot give a container its restricted access, as the end of a sentence about the node.
-pub(crate) fn lacks_socket(info: &EngineInfo, Demands { socket, .. }: &Demands) -> Option<String> {
-    (!socket.is_empty() && !info.restricted_sockets.contains_key(socket)).then(|| {
+/// Returns why a node would give a container more rights than its creator has, as the end of a sentence about the node.
+pub(crate) fn lacks_restriction(info: &EngineInfo, demands: &Demands) -> Option<String> {
+    let socket = &demands.socket;
+    let cause = if !socket.is_empty() && !info.restricted_sockets.contains_key(socket) {
+        format!("without {}={socket}", label::SOCKET)
+    } else if demands.has_plain_weave_cidr && info.capability() < Capability::PLAIN_VARIABLES {
         format!(
-            "has an earlier version of arpanet2, without {}={socket}",
-            label::SOCKET
+            "in which the variable {} grants an address",
+            label::WEAVE_CIDR
         )
-    })
+    } else {
+        return None;
+    };
+    Some(format!("has an earlier version of arpanet2, {cause}"))
 }
 
 /// How full a node would be with a further container. The lowest value is the best node.
@@ -234,7 +245,7 @@ impl Host {
                 let lacks_cpus = (1..demands.cpus).contains(&self.cpus);
                 lacks_cpus
                     .then(|| format!("has only {} CPUs", self.cpus))
-                    .or_else(|| lacks_socket(info, demands))
+                    .or_else(|| lacks_restriction(info, demands))
             }
         };
         (self.candidate.obstacle.clone())

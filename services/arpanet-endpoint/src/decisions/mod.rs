@@ -8,6 +8,7 @@
 //! | Can it run beside its successor? | [`overlap`] |
 //! | Where do its ports open? | [`publication`] |
 //! | How is it created? | [`creation`] |
+//! | Can the service API use a name that it derives? | [`ownership`] |
 //! | Which replicas does an `apply` change? | [`replicas`] |
 //! | Which nodes need a copy of a global service? | [`global`] |
 //! | Which containers move, and where to? | [`moves`] |
@@ -19,6 +20,7 @@ pub(crate) mod global;
 pub(crate) mod moves;
 pub(crate) mod occupants;
 pub(crate) mod overlap;
+pub(crate) mod ownership;
 pub mod placement;
 pub(crate) mod portability;
 pub(crate) mod ports;

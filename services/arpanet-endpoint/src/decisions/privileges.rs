@@ -1,12 +1,32 @@
-//! Warns about mounts that give a container more rights than they seem to.
+//! Warns about mounts and addresses that give a container more rights than they seem to.
 
 use std::path::Path;
 
+use arpanet_core::runtime::NetRequest;
 use arpanet_core::{NodeAddr, label};
 
+use super::request::ContainerRequest;
 use super::survey::Survey;
 use crate::docker::{Mount, labels};
 use crate::model::{Access, policy};
+
+/// Returns a clause about a new container that requests an address outside of the isolated networks.
+pub(super) fn warn_about_address(request: &ContainerRequest) -> Option<String> {
+    let own = request.labels();
+    let variable = (request.settings.weave_cidr()).filter(|_| !own.has_revision());
+    let config = label::parse(&own.select(&[label::IP, label::PLUGIN]), variable);
+    let is_privileged =
+        |net: &&NetRequest| matches!(net, NetRequest::Addr(address) if address.net().is_none());
+    let cause = match config.nets.iter().find(is_privileged) {
+        Some(address) => format!("the address {address}"),
+        None => config
+            .plugin
+            .map(|_| format!("the label {}", label::PLUGIN))?,
+    };
+    Some(format!(
+        "is root on all hosts, because {cause} lets it reach their Docker APIs"
+    ))
+}
 
 /// Returns a clause about a new container on a node. Only the first replica of a service gets one.
 pub(super) fn warn_about_mounts(survey: &Survey, node: NodeAddr) -> Option<String> {

@@ -52,30 +52,40 @@ impl Rewrite<'_> {
             settings.rename_mounted_image(name, mounted.alias_on(self.target).unwrap_or(name));
         }
         stamp.apply(&mut settings, |name| image.has_label(name));
-        // Only the creator of a container can give up its data.
-        if image.has_label(label::DISPOSABLE) && !self.survey.request.is_disposable() {
-            settings.set_label(label::DISPOSABLE, false);
-        }
-        if image.has_label(label::MODE) && !self.survey.request.is_global() {
-            settings.set_label(label::MODE, policy::REPLICATED);
-        }
-        // The container would otherwise claim a restriction that it does not have.
-        if image.has_label(label::SOCKET) && !self.survey.request.labels().is_set(label::SOCKET) {
-            let default = match self.survey.request.is_global() {
-                true => policy::ENGINE_SOCKET,
-                false => policy::CLUSTER_SOCKET,
-            };
-            settings.set_label(label::SOCKET, default);
-        }
-        if image.has_label(label::UNHEALTHY)
-            && !self.survey.request.labels().is_set(label::UNHEALTHY)
-        {
-            settings.set_label(label::UNHEALTHY, policy::IGNORE_HEALTH);
-        }
+        self.override_labels_of_image(&mut settings);
         if self.is_hook_beside_replicas() {
             settings.remove_aliases();
         }
         settings
+    }
+
+    /// Gives each label that only the image has its default, because an engine does not show where a label has come from.
+    ///
+    /// An image could otherwise give up the container's data, make it fail over, or add it to the service of another project.
+    fn override_labels_of_image(&self, settings: &mut Settings) {
+        let (request, image) = (&self.survey.request, &self.survey.image);
+        let socket = match request.is_global() {
+            true => policy::ENGINE_SOCKET,
+            false => policy::CLUSTER_SOCKET,
+        };
+        let defaults = [
+            (label::DISPOSABLE, "false"),
+            (label::MODE, policy::REPLICATED),
+            (label::SOCKET, socket),
+            (label::UNHEALTHY, policy::IGNORE_HEALTH),
+            (label::FAILOVER, ""),
+            (label::HOME, ""),
+            (label::NODE, ""),
+            (label::REVISION, ""),
+            (label::UPDATE, ""),
+            (label::UPDATE_TIMEOUT, ""),
+            (labels::CONFIG_HASH, ""),
+        ];
+        for (name, default) in defaults {
+            if image.has_label(name) && request.labels().setting(name).is_empty() {
+                settings.set_label(name, default);
+            }
+        }
     }
 
     /// Compose gives the container of a `pre_start` hook the aliases of its service, whose old replicas it regards as removed.

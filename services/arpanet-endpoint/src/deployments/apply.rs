@@ -22,6 +22,7 @@ use super::{
     Events, check_not_composed, check_releases, protection, provisions, spawn_operation, state,
 };
 use crate::decisions::creation::Plan;
+use crate::decisions::ownership;
 use crate::decisions::replicas::{Differences, Goal};
 use crate::decisions::request::ContainerRequest;
 use crate::decisions::steps::{Action, Situation};
@@ -101,7 +102,14 @@ impl Call {
             (&services.site, &services.inventories, template.service());
         provisions::check_networks(site, template)?;
         let before_pull = || self.report(ApplyStage::Pulling, template.image(), site.local.node);
-        let image = provisions::image(services, template, credentials, before_pull).await?;
+        let image =
+            provisions::image(services, template, credentials.as_ref(), before_pull).await?;
+        if let Some(credentials) = credentials.filter(|_| self.turn.is_some()) {
+            services
+                .images
+                .keep_credentials(template.image(), &credentials)
+                .await;
+        }
         let goal = Goal {
             prefix: &template.prefix(),
             revision: &template.revision(&image.latest.id),
@@ -355,10 +363,7 @@ impl Call {
             let mut settings = self.template.replica(goal.number(replica), goal.revision);
             match predecessor {
                 None if inventories.check_name_is_free(replica).await.is_err() => {
-                    let message =
-                        format!("a container of another service or client has the name {replica}");
-                    let error = Error::new(ErrorKind::Conflict, message);
-                    return Err(error.with_hint("give the service another name"));
+                    return Err(ownership::name_is_taken(replica).into());
                 }
                 None => {}
                 Some(old) if old.is_lost => {}

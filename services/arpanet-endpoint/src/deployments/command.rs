@@ -30,7 +30,13 @@ pub(super) fn begin(
     let settings = template.command(&request.command);
     let creation = ContainerRequest::new(&name, settings, Parameters::default())?;
     Ok(spawn_operation(&site, |events| async move {
-        provisions::image(&services, &template, request.credentials, || ()).await?;
+        provisions::image(&services, &template, request.credentials.as_ref(), || ()).await?;
+        if let Some(credentials) = &request.credentials {
+            services
+                .images
+                .keep_credentials(template.image(), credentials)
+                .await;
+        }
         let network = provisions::hold_network(&services.site, &template).await?;
         let created = provisions::create(&services, &template, creation).await?;
         let _ = created.engine.announce(&[created.container.id()]).await;

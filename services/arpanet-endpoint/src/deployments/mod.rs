@@ -8,6 +8,8 @@ mod command;
 mod logs;
 mod protection;
 mod provisions;
+#[cfg(test)]
+mod released_state;
 mod removal;
 mod state;
 mod template;

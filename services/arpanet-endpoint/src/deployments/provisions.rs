@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::template::{Template, default_network};
+use crate::decisions::ownership::is_foreign;
 use crate::decisions::request::ContainerRequest;
 use crate::docker::labels;
 use crate::error::Fault;
@@ -29,7 +30,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn image(
     services: &Services,
     template: &Template,
-    credentials: Option<RegistryCredentials>,
+    credentials: Option<&RegistryCredentials>,
     before_pull: impl FnOnce(),
 ) -> Result<ClusterImage> {
     let (name, policy) = (template.image(), template.spec.container.pull);
@@ -37,13 +38,10 @@ pub(super) async fn image(
     if policy == PullPolicy::Always || (policy == PullPolicy::Missing && image.is_none()) {
         before_pull();
         let request = PullRequest::new(name).policy(PullPolicy::Always);
-        let request = request.credentials(credentials.clone());
+        let request = request.credentials(credentials.cloned());
         let pull = services.site.cluster.runtime()?.pull(&request).await?;
         pull.finish().await?;
         image = resolve(&services.images, name).await?;
-    }
-    if let Some(credentials) = &credentials {
-        services.images.keep_credentials(name, credentials);
     }
     let image = image.ok_or_else(|| {
         Error::new(ErrorKind::NotFound, format!("no node has the image {name}"))
@@ -67,8 +65,22 @@ fn check_files(template: &Template, image: &ClusterImage) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the spec names a network that does not exist.
+/// Returns the other project that owns the network `PROJECT_default`, as Compose's project `acme` can own `acme_shop_default`.
+fn foreign_owner(site: &Site, project: &str) -> Option<String> {
+    let mut network = site.cluster.engine_network(&default_network(project))?;
+    let owner = network.settings.labels.remove(labels::PROJECT);
+    owner.filter(|owner| is_foreign(owner, project))
+}
+
+/// Fails if the spec names a network that does not exist, or needs one that another project owns.
 pub(super) fn check_networks(site: &Site, template: &Template) -> Result<()> {
+    if let Some(name) = template.default_network()
+        && let Some(owner) = foreign_owner(site, &template.project)
+    {
+        let message = format!("the network {name} belongs to the project {owner}");
+        let error = Error::new(ErrorKind::Conflict, message);
+        return Err(error.with_hint("give the project another name"));
+    }
     let mut names = template.named_networks().into_iter();
     let Some(name) = names.find(|name| !site.is_cluster_network(name)) else {
         return Ok(());
@@ -89,6 +101,7 @@ pub(super) async fn hold_network(site: &Site, template: &Template) -> Result<Lea
     };
     networks::revive(site, &name).await?;
     let _lock = site.lock(ClusterLock::Network(name.clone())).await?;
+    check_networks(site, template)?;
     if !site.is_cluster_network(&name) {
         // With these labels, Compose accepts the network for its services of the same project.
         let all = [
@@ -125,7 +138,8 @@ pub(super) async fn release_network(services: &Services, project: &str) {
     let is_user = |known: &ContainerSummary| {
         known.labels().get(labels::PROJECT) == project && !removals.covers(known)
     };
-    if nodes.containers().any(is_user) || !site.is_cluster_network(&name) {
+    let is_own = site.is_cluster_network(&name) && foreign_owner(site, project).is_none();
+    if !is_own || nodes.containers().any(is_user) {
         return;
     }
     // Deputies keep the network, and all nodes must learn that the addresses in it are free.

@@ -7,7 +7,8 @@ use arpanet_core::deployment::ServiceRemoval;
 use futures_util::future::join_all;
 
 use super::{check_not_composed, provisions};
-use crate::docker::{Container, Labels};
+use crate::decisions::ownership::is_foreign;
+use crate::docker::{Container, Labels, labels};
 use crate::error::{Fault, Optional, Result};
 use crate::model::{AnyContainer, ContainerSummary, DataKind, Removal, ServiceId, Transfer};
 use crate::services::replacement::driver::Driver;
@@ -101,12 +102,19 @@ pub(super) async fn remove(
     drop(driver);
 
     // An earlier removal or update can have left volumes that no container mounts.
+    let (project, mut foreign) = (service.project().unwrap_or_default(), BTreeSet::new());
     for volume in site.nodes().iter().flat_map(Node::volumes) {
-        let creator = ServiceId::declared(Labels(&volume.labels));
-        volumes.extend((creator.as_ref() == Some(&service)).then(|| volume.name.clone()));
+        let all_labels = Labels(&volume.labels);
+        if ServiceId::declared(all_labels).as_ref() == Some(&service) {
+            volumes.insert(volume.name.clone());
+        } else if is_foreign(all_labels.get(labels::PROJECT), project) {
+            // Version 0.1.4 has let a service mount it.
+            foreign.insert(volume.name.clone());
+        }
     }
     for name in volumes {
         if !with_volumes
+            || foreign.contains(&name)
             || volumes::removal::remove(inventories, &name, false)
                 .await
                 .is_err()
@@ -114,7 +122,7 @@ pub(super) async fn remove(
             report.kept_volumes.push(name);
         }
     }
-    provisions::release_network(&services, service.project().unwrap_or_default()).await;
+    provisions::release_network(&services, project).await;
     let pending = copies.extract_if(.., |(node, _)| node.engine.is_none());
     report.pending.extend(pending.map(|(_, copy)| copy.name));
     report

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::decisions::request::ContainerRequest;
-use crate::docker::{Binding, Endpoints, Settings, labels};
+use crate::docker::{Binding, Endpoints, PENDING_SUFFIX, Settings, labels};
 use crate::model::{ServiceId, policy};
 use crate::transport::Parameters;
 
@@ -57,6 +57,7 @@ impl Template {
             let message = format!("the label {} is reserved", Error::sanitize(name));
             return Err(invalid(message).with_hint("remove it"));
         }
+        template.check_reserved_names()?;
         template.check_settings()?;
         let mut all = template.serving_labels();
         // This value refers to a label that only the placement adds.
@@ -67,6 +68,20 @@ impl Template {
         }
         ContainerRequest::new("", template.replica(0, ""), Parameters::default())?;
         Ok(template)
+    }
+
+    /// Fails if nodes would mistake a replica for a keeper, or a volume for the request of another one.
+    fn check_reserved_names(&self) -> Result<()> {
+        let mut mounts = self.spec.container.mounts.iter();
+        let message = if self.prefix().starts_with(labels::KEEPER_PREFIX) {
+            format!("the name {} is reserved", self.spec.name)
+        } else if mounts.any(|mount| mount.is_volume() && mount.source().ends_with(PENDING_SUFFIX))
+        {
+            format!("the suffix {PENDING_SUFFIX} of a volume is reserved")
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(ErrorKind::InvalidInput, message).with_hint("choose another name"))
     }
 
     /// Explains the mistakes whose errors would name a label that the caller has not written.

@@ -150,18 +150,36 @@ impl Container {
         self.state("Pid").as_u64()?.try_into().ok()
     }
 
-    /// Returns its volumes and bind mounts.
+    /// Returns its volumes and bind mounts, without the [covered volumes](Self::covered_volumes).
     pub(crate) fn mounts(&self) -> Vec<Mount> {
-        let mounts = self.json["Mounts"].items().iter().filter_map(|mount| {
-            let source = match mount["Type"].text() {
-                "volume" => mount["Name"].text(),
-                "bind" => mount["Source"].text(),
-                _ => return None,
-            };
-            let target = mount["Destination"].text();
-            Some(Mount::new(source, target, mount["RW"] == true))
-        });
+        let all = self.json["Mounts"].items().iter();
+        let mounts = all
+            .filter(|mount| !self.is_covered(mount))
+            .filter_map(|mount| {
+                let source = match mount["Type"].text() {
+                    "volume" => mount["Name"].text(),
+                    "bind" => mount["Source"].text(),
+                    _ => return None,
+                };
+                let target = mount["Destination"].text();
+                Some(Mount::new(source, target, mount["RW"] == true))
+            });
         mounts.collect()
+    }
+
+    /// Iterates over the names of the volumes that it cannot see.
+    ///
+    /// For `VOLUME data` in an image, Docker creates a volume although the request has a mount at `/data`, which then covers it.
+    pub(crate) fn covered_volumes(&self) -> impl Iterator<Item = &str> {
+        let all = self.json["Mounts"].items().iter();
+        all.filter(|mount| self.is_covered(mount))
+            .map(|mount| mount["Name"].text())
+    }
+
+    fn is_covered(&self, mount: &Value) -> bool {
+        let (target, all) = (mount["Destination"].text(), self.json["Mounts"].items());
+        let covers = |other: &Value| other["Destination"].text().strip_prefix('/') == Some(target);
+        !target.starts_with('/') && all.iter().any(covers)
     }
 
     /// Returns the names of the images whose files it mounts.

@@ -13,6 +13,8 @@ use super::Json;
 
 /// A value that differs for each creation; see [`new_id`].
 pub(crate) const ID: &str = "arpanet.placement.id";
+/// The name of the container's replica, if that has the form of a [temporary name](crate::model::temporary_name).
+pub(crate) const REPLICA: &str = "arpanet.placement.replica";
 /// The name of the container's node.
 pub(crate) const NODE: &str = "arpanet.placement.node";
 /// Containers with the same value are spread over the nodes.
@@ -91,12 +93,18 @@ pub(crate) fn is_container_id(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// Returns the variable `WEAVE_CIDR` in the `Env` of a container, whether it has an effect or not.
+pub(super) fn weave_cidr(config: &Value) -> Option<&str> {
+    let mut variables = config.field("Env").texts();
+    variables.find_map(|variable| variable.strip_prefix(label::WEAVE_CIDR)?.strip_prefix('='))
+}
+
 /// Whether the `Labels` or the `Env` of a container give it an address in the cluster, without a network of Docker.
 pub(super) fn requests_address(config: &Value) -> bool {
-    let (labels, mut variables) = (Labels(config.field("Labels")), config.field("Env").texts());
+    let labels = Labels(config.field("Labels"));
     labels.has(label::NET)
         || labels.has(label::IP)
-        || variables.any(|variable| variable.starts_with(label::WEAVE_CIDR))
+        || (weave_cidr(config).is_some() && !labels.has_revision())
 }
 
 /// An item of `depends_on`. Compose adds one that restarts for the owner of a sidecar.
@@ -211,7 +219,12 @@ impl<'a> Labels<'a> {
 
     /// Whether the service API has created a container. One that inherits the label from an image has another hash.
     pub(crate) fn is_applied(self) -> bool {
-        self.is_set(label::REVISION) && self.get(label::REVISION) == self.get(CONFIG_HASH)
+        self.has_revision() && self.get(label::REVISION) == self.get(CONFIG_HASH)
+    }
+
+    /// Whether a container is [applied](Self::is_applied), or is a copy of a global service that is. Its variables request no address.
+    pub(crate) fn has_revision(self) -> bool {
+        self.is_set(label::REVISION)
     }
 
     /// Whether `arpanet2 run` or a program has created a container on a chosen node, with the restart policy `always`.

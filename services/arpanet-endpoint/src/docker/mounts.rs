@@ -50,7 +50,8 @@ impl Mount {
     pub(super) fn new(source: &str, target: &str, is_writable: bool) -> Self {
         Self {
             source: clean(source),
-            target: clean(target),
+            // An image can have `VOLUME data`, which is mounted at `/data`.
+            target: clean(&format!("/{target}")),
             is_writable,
         }
     }

@@ -173,6 +173,11 @@ impl Settings {
         labels::requests_address(&self.json)
     }
 
+    /// Returns the variable `WEAVE_CIDR`, whether it has an effect or not.
+    pub(crate) fn weave_cidr(&self) -> Option<&str> {
+        labels::weave_cidr(&self.json)
+    }
+
     pub(super) fn requested_endpoints(&self) -> impl Iterator<Item = (&String, &Value)> {
         let networking = self.json.field("NetworkingConfig");
         networking.field("EndpointsConfig").entries()

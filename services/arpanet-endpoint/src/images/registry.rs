@@ -64,11 +64,14 @@ pub(crate) async fn forward(
     Ok(response)
 }
 
+fn look_up_request(name: &str) -> Request {
+    Request::get(format!("/distribution/{name}/json"))
+}
+
 /// Handles [`LookUp`].
 pub(crate) async fn look_up(catalog: &ImageCatalog, wanted: LookUp) -> Result<Value> {
     let LookUp { node, name } = wanted;
-    let request = Request::get(format!("/distribution/{name}/json"));
-    let response = catalog.relay(node, &name, request).await?;
+    let response = catalog.relay(node, &name, look_up_request(&name)).await?;
     catalog.site.local.read_json(response).await
 }
 
@@ -85,8 +88,26 @@ pub(crate) async fn pull_for(catalog: &ImageCatalog, pull: PullImage) -> Result<
 
 impl ImageCatalog {
     /// Keeps the credentials of a client of the service API, for the nodes that must pull their own variant of an image.
-    pub(crate) fn keep_credentials(&self, name: &str, credentials: &RegistryCredentials) {
-        if let Ok(header) = credentials.to_docker_header().try_into() {
+    ///
+    /// A call that needs no pull succeeds with wrong credentials, so they replace other ones only if the registry accepts them.
+    pub(crate) async fn keep_credentials(&self, name: &str, credentials: &RegistryCredentials) {
+        let Ok(header) = HeaderValue::try_from(credentials.to_docker_header()) else {
+            return;
+        };
+        let is_accepted = async || {
+            let mut request = look_up_request(name);
+            request.headers.insert(AUTH_HEADER, header.clone());
+            let engine = &self.site.local;
+            engine
+                .within(REGISTRY_TIMEOUT, engine.json(request))
+                .await
+                .is_ok()
+        };
+        let replaces = self
+            .credentials
+            .get(name)
+            .is_some_and(|stored| stored != header);
+        if !replaces || is_accepted().await {
             self.credentials.insert(name, header);
         }
     }

@@ -113,3 +113,21 @@ impl Claims {
         self.claim(&Owner::Spare(key.to_owned())).is_some()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn state_format_1_opens_whole() {
+        for path in arpanet_testkit::state_fixtures::find("application/node1/endpoint-keepers.json")
+        {
+            let stored: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+            let claims = Claims::open(path.parent().unwrap()).await.unwrap();
+            assert!(!claims.owners().is_empty());
+            assert_eq!(json!(*claims.stored.get()), stored);
+        }
+    }
+}

@@ -57,6 +57,11 @@ impl Inventories {
         self.last_seen.lock().0.contains_key(id)
     }
 
+    /// Returns a container of this node as its engine has last listed it.
+    pub(crate) fn last_listed(&self, id: &str) -> Option<Container> {
+        self.last_seen.lock().get(id)
+    }
+
     /// Makes [`lists`](Self::lists) false for a container that this node has just removed.
     pub(crate) fn note_removal(&self, id: &str) {
         self.last_seen.lock().0.remove(id);

@@ -7,6 +7,7 @@ use arpanet_core::application::ServingState;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use super::downtime::Downtime;
 use super::duplicates::Ranking;
 use super::observation::{Observation, needs_inspection, summary_labels};
 use super::queue::Effect;
@@ -33,6 +34,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) struct Changes {
     /// The engine's description. It is set only after a new connection to the engine.
     pub(super) info: Option<EngineInfo>,
+    /// Like `info`, it is set only after a new connection.
+    pub(super) downtime: Option<Downtime>,
     pub(super) all_containers: bool,
     pub(super) container_ids: BTreeSet<String>,
     pub(super) container_names: BTreeSet<String>,
@@ -211,14 +214,16 @@ impl LocalInventory {
                     Some(known) => changes.are_untried && known.state() == ServingState::Created,
                     None => !changes.all_containers && !changes.are_dismissed,
                 };
-            inspections.push(match needs_inspection(listed) {
-                true if is_untried => Some(listed.clone()),
-                true => match ended.remove(listed.id()).flatten() {
-                    Some(inspected) => Some(inspected),
-                    None => inspect(inventories, listed.id()).await?,
+            inspections.push(
+                match needs_inspection(listed, known, changes.downtime.is_some()) {
+                    true if is_untried => Some(listed.clone()),
+                    true => match ended.remove(listed.id()).flatten() {
+                        Some(inspected) => Some(inspected),
+                        None => inspect(inventories, listed.id()).await?,
+                    },
+                    false => None,
                 },
-                false => None,
-            });
+            );
         }
 
         self.stops.extend(changes.stops.clone());
@@ -247,6 +252,7 @@ impl LocalInventory {
                 is_overdue: now - since >= START_TIMEOUT,
                 previous: self.inventory.containers.get(id),
                 is_first_list: changes.info.is_some(),
+                downtime: changes.downtime.as_ref(),
             };
             let mut summary = observation.summarize(&networks);
             if summary.data.is_some() {

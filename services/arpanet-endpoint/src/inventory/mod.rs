@@ -8,6 +8,7 @@ pub(crate) mod cause;
 pub(crate) mod claims;
 mod crashes;
 mod discovered;
+mod downtime;
 pub(crate) mod duplicates;
 mod engine_health;
 pub(crate) mod last_seen;
@@ -116,7 +117,7 @@ pub(crate) struct Inventories {
     pub(crate) spares_changed: Notify,
     /// The containers of this node that the engine has reported as changed, and that the duty which needs this has not taken yet.
     pub(crate) touched: parking_lot::Mutex<Touched>,
-    /// The [keepers](crate::keepers) that have run without an event since their last check, and whether each has an image of its own.
+    /// The [keepers](crate::keepers) that have run without an event since their last check, and whether each can have an image or a volume of its own.
     pub(crate) running_keepers: parking_lot::Mutex<BTreeMap<String, bool>>,
     /// See [`EngineInfo::joined`](crate::model::EngineInfo::joined).
     pub(crate) joined: i64,
@@ -285,13 +286,21 @@ mod tests {
         serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
     }
 
-    /// Opens an `endpoint.json`, and checks that no value is lost.
-    pub(super) async fn open_whole(path: &Path) -> Arc<StoredState> {
+    /// Opens an `endpoint.json` and the files of the other nodes, and checks that no value is lost.
+    pub(super) async fn open_whole(path: &Path) -> StoredState {
         let stored = state_file::open::<StoredState>(path.to_owned())
             .await
             .unwrap()
             .get();
         assert_eq!(json!(*stored), read_json(path));
+        let mut stored = StoredState::clone(&stored);
+        let directory = path.with_file_name(node_files::DIRECTORY);
+        for entry in std::fs::read_dir(directory).into_iter().flatten() {
+            let path = entry.unwrap().path();
+            let (node, _) = state_file::read::<StoredNode>(&path).unwrap().unwrap();
+            assert_eq!(json!(node), read_json(&path));
+            stored.nodes.push(node);
+        }
         for node in stored.nodes.iter().chain(&stored.former) {
             let inventory = records::decode(&node.records);
             assert_eq!(

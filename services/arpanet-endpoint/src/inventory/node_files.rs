@@ -17,7 +17,7 @@ use super::{Inventories, StoredNode};
 use crate::model::{AnyContainer, ContainerSummary, Inventory, Place};
 use crate::transport::state_file;
 
-const DIRECTORY: &str = "endpoint-nodes";
+pub(super) const DIRECTORY: &str = "endpoint-nodes";
 /// A deploy changes the inventories dozens of times. Changes that concern no data are written when none has come for this time.
 const QUIET_TIME: Duration = Duration::from_secs(3);
 const MAX_DELAY: Duration = Duration::from_secs(30);

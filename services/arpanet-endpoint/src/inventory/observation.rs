@@ -9,6 +9,7 @@ use arpanet_core::runtime::NetRequest;
 use serde_json::Value;
 use time::OffsetDateTime;
 
+use super::downtime::Downtime;
 use crate::docker::{Container, Json, Labels, labels};
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, Data, Defect, Details, Generation, Order, Place,
@@ -55,11 +56,21 @@ pub(super) struct Observation<'a> {
     pub(super) previous: Option<&'a ContainerSummary>,
     /// Whether its events can have been missed.
     pub(super) is_first_list: bool,
+    pub(super) downtime: Option<&'a Downtime>,
 }
 
 /// Whether the list lacks something that decides the state of a container.
-pub(super) fn needs_inspection(listed: &Container) -> bool {
-    !listed.is_running() && listed.exit_code() != Some(0) && listed.service().is_some()
+pub(super) fn needs_inspection(
+    listed: &Container,
+    previous: Option<&ContainerSummary>,
+    follows_downtime: bool,
+) -> bool {
+    // Most servers exit with 0 when their engine stops them.
+    let can_be_interrupted = previous.is_some_and(ContainerSummary::is_interrupted)
+        || (follows_downtime && previous.is_none_or(|old| old.state() != ServingState::Stopped));
+    !listed.is_running()
+        && (listed.exit_code() != Some(0) || can_be_interrupted)
+        && listed.service().is_some()
 }
 
 impl Observation<'_> {
@@ -116,7 +127,13 @@ impl Observation<'_> {
         let Some(inspected) = self.inspected.filter(|_| !is_stopped) else {
             return self.condition_in_list();
         };
+        let is_interrupted = previous.is_some_and(|old| {
+            old.condition == Condition::interrupted() && old.finished == self.finished()
+        }) || self
+            .downtime
+            .is_some_and(|time| time.has_interrupted(inspected));
         match Defect::of(inspected, false) {
+            Some(Defect::Exited(_)) if is_interrupted => Condition::interrupted(),
             Some(defect) if !self.has_ended_on_purpose(inspected, defect) => defect.condition(),
             // It has started since the list, and its event is on the way.
             None if inspected.is_running() => Condition::new(ServingState::Created),

@@ -1,6 +1,5 @@
 //! Follows the local engine, and publishes its inventory.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use time::OffsetDateTime;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{sleep, timeout};
 
+use super::downtime::Downtime;
 use super::local::{Changes, LocalInventory};
 use super::queue::{Queue, stop_command};
 use super::records::{self, Step};
@@ -40,10 +40,12 @@ const ACTIONS: [&str; 18] = [
 
 pub(super) async fn run(inventories: Arc<Inventories>, images: Arc<ImageCatalog>) {
     let follow_engine = async {
+        let mut lost_at = None;
         loop {
-            if let Err(error) = follow(&inventories, &images).await {
+            if let Err(error) = follow(&inventories, &images, &mut lost_at).await {
                 tracing::debug!(%error, "could not follow the engine for the cluster endpoint");
             }
+            lost_at.get_or_insert_with(OffsetDateTime::now_utc);
             // A stopping endpoint closes its own connections to the engine, which does not mean
             // that the engine has stopped.
             if inventories.site.stopped.is_cancelled() {
@@ -67,12 +69,16 @@ pub(super) async fn run(inventories: Arc<Inventories>, images: Arc<ImageCatalog>
     tokio::join!(follow_engine, follow_hiding);
 }
 
-/// Follows the engine until its event stream ends.
+/// Follows the engine until its event stream ends. Clears `lost_at` when the inventory is current again.
 ///
 /// An engine that shuts down reports stop commands that no client has sent. It accepts no new
 /// connection by then, so these commands stay in the queue. The end of the stream discards the
 /// queue.
-async fn follow(inventories: &Inventories, images: &ImageCatalog) -> Result<()> {
+async fn follow(
+    inventories: &Inventories,
+    images: &ImageCatalog,
+    lost_at: &mut Option<OffsetDateTime>,
+) -> Result<()> {
     let request = Request::get("/events").filter("event", ACTIONS);
     let events = JsonLines::new(inventories.site.local.call(request).await?);
     let queue = &inventories.queue;
@@ -84,7 +90,7 @@ async fn follow(inventories: &Inventories, images: &ImageCatalog) -> Result<()> 
         biased;
         result = read_events(inventories, images, events) => result,
         () = follow_health(inventories, queue) => Ok(()),
-        result = apply_changes(inventories, queue) => result,
+        result = apply_changes(inventories, queue, lost_at) => result,
     }
 }
 
@@ -129,12 +135,6 @@ async fn read_events(
     Ok(())
 }
 
-/// Returns the stop commands that are still in the engine's event history.
-async fn earlier_stops(inventories: &Inventories) -> BTreeMap<String, i64> {
-    let events = history::recent(&inventories.site.local, ["kill", "stop"]).await;
-    events.iter().filter_map(stop_command).collect()
-}
-
 /// Follows the health checks of the label `arpanet.check`. The engine does not run them, so it
 /// sends no events for them.
 async fn follow_health(inventories: &Inventories, queue: &Queue) {
@@ -151,16 +151,24 @@ async fn follow_health(inventories: &Inventories, queue: &Queue) {
     }
 }
 
-async fn apply_changes(inventories: &Inventories, queue: &Queue) -> Result<()> {
+async fn apply_changes(
+    inventories: &Inventories,
+    queue: &Queue,
+    lost_at: &mut Option<OffsetDateTime>,
+) -> Result<()> {
+    let (engine, info) = (&inventories.site.local, engine_info(inventories).await?);
+    let stops = history::recent(engine, ["kill", "stop"]).await;
     let mut changes = Changes {
-        info: Some(engine_info(inventories).await?),
+        info: Some(info),
         all_containers: true,
         volumes: true,
-        stops: earlier_stops(inventories).await,
+        stops: stops.iter().filter_map(stop_command).collect(),
+        downtime: Downtime::find(engine, *lost_at, &stops).await,
         ..Changes::default()
     };
     loop {
         refresh(inventories, changes).await?;
+        *lost_at = None;
         changes = loop {
             let needs_polling = inventories.local.lock().await.needs_polling();
             match needs_polling {

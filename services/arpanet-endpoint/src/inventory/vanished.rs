@@ -10,7 +10,7 @@ use arpanet_core::NodeAddr;
 
 use super::{Inventories, StoredState};
 use crate::error::Result;
-use crate::model::{AnyContainer, ContainerSummary, Inventory, Vanished, split_temporary};
+use crate::model::{AnyContainer, ContainerSummary, Inventory, Vanished};
 use crate::transport::Node;
 
 /// The number of settlements that a node keeps. A node that has missed more can report a settled container again.
@@ -46,7 +46,7 @@ fn is_settled(vanished: &Vanished, inventories: &[&Inventory]) -> bool {
         // The report of a removal can arrive before the inventory that lacks the container.
         let is_other = vanished.is_given_up || other.id != lost.id;
         // A successor under its temporary name does not count, because Compose removes its predecessor next.
-        let has_role = || split_temporary(&other.name).is_none() && other.has_same_role(lost);
+        let has_role = || other.predecessor().is_none() && other.has_same_role(lost);
         is_other && (other.name == lost.name || has_role())
     };
     inventories.iter().any(|inventory| {

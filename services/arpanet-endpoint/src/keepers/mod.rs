@@ -14,7 +14,7 @@ use arpanet_util::file::replace_file_durably;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use crate::docker::{Json, Settings, labels};
+use crate::docker::{Json, Settings, labels, mounts};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::claims::Claim;
 use crate::inventory::{Inventories, Owner};
@@ -28,6 +28,8 @@ use crate::transport::{
 /// The value of [`labels::KEEPER`] for a keeper with an image of its own. That image is removed
 /// with the keeper.
 const OWN_IMAGE: &str = "own-image";
+/// The directory in which a keeper mounts the volumes that it keeps.
+const VOLUMES_DIRECTORY: &str = "/arpanet2-volumes/";
 /// The file name of the idle program in the state directory.
 ///
 /// A prune can remove a keeper until it has started. Keepers mount the program, because an upload
@@ -93,11 +95,16 @@ pub(crate) async fn keep(
     inventories.claims.change(owner, add).await?;
     // The entry comes before the check, so that each later event removes it.
     let running = &inventories.running_keepers;
-    let was_running = (running.lock().insert(keeper.name.clone(), image.is_none())).is_some();
-    if !was_running {
+    if !running.lock().contains_key(&keeper.name) {
+        running.lock().insert(keeper.name.clone(), true);
         let unchecked = scopeguard::guard((), |()| _ = running.lock().remove(&keeper.name));
-        if !is_new || keeper.create().await != Ok(Ok(())) {
-            outlast_prunes(|| keeper.replace_unless_running()).await??;
+        let has_own_objects = if is_new && let Ok(Ok(has_own_objects)) = keeper.create().await {
+            has_own_objects
+        } else {
+            outlast_prunes(|| keeper.replace_unless_running()).await??
+        };
+        if let Some(entry) = running.lock().get_mut(&keeper.name) {
+            *entry = has_own_objects;
         }
         scopeguard::ScopeGuard::into_inner(unchecked);
     }
@@ -148,8 +155,8 @@ pub(crate) async fn release_unpublished(inventories: &Inventories, owner: &Owner
         let current = inventories.claims.claim(owner);
         let is_claimed = current.is_some_and(|claim| claim.keepers.contains(name));
         if inventories.claims.owners_of(name) == usize::from(is_claimed) {
-            let has_own_image = inventories.running_keepers.lock().remove(name);
-            match has_own_image {
+            let has_own_objects = inventories.running_keepers.lock().remove(name);
+            match has_own_objects {
                 Some(false) => remove_container(&inventories.site.local, name).await?,
                 _ => remove(&inventories.site.local, name).await?,
             }
@@ -202,11 +209,17 @@ async fn names_on(engine: &Engine) -> Result<Vec<String>> {
     Ok(keepers.map(|keeper| keeper.name().to_owned()).collect())
 }
 
+/// Removes a keeper with the image and the volumes that were created for it.
 async fn remove(engine: &Engine, name: &str) -> Result<()> {
     let Some(keeper) = engine.inspect(name).await.unless(Fault::NotFound)? else {
         return Ok(());
     };
     remove_container(engine, name).await?;
+    for mount in keeper.mounts() {
+        if mount.is_anonymous() && !mount.target.starts_with(VOLUMES_DIRECTORY) {
+            let _ = engine.remove_volume(&mount.source).await;
+        }
+    }
     if keeper.labels().get(labels::KEEPER) == OWN_IMAGE {
         // Another keeper can still use an identical image, so a failed removal is ignored.
         let request = Request::delete(format!("/images/{}", keeper.image_id()));
@@ -234,21 +247,28 @@ struct Keeper<'a> {
 }
 
 impl Keeper<'_> {
-    /// The inner error is that of a missing image, which no retry can bring back.
-    async fn replace_unless_running(&self) -> Result<Result<()>> {
+    /// Returns the same as [`create`](Self::create).
+    async fn replace_unless_running(&self) -> Result<Result<bool>> {
         match (self.engine.inspect(&self.name).await).unless(Fault::NotFound)? {
-            Some(existing) if existing.is_running() => return Ok(Ok(())),
+            Some(existing) if existing.is_running() => return Ok(Ok(true)),
             Some(_) => remove(self.engine, &self.name).await?,
             None => {}
         }
         self.create().await
     }
 
-    async fn create(&self) -> Result<Result<()>> {
-        match self.image_settings().await {
-            Err(error) => Ok(Err(error)),
-            Ok(settings) => self.start(settings).await.map(Ok),
-        }
+    /// Returns whether the keeper can have an image or a volume of its own. The inner error is that of a missing image, which no retry can bring back.
+    async fn create(&self) -> Result<Result<bool>> {
+        let settings = match self.image_settings().await {
+            Ok(settings) => settings,
+            Err(error) => return Ok(Err(error)),
+        };
+        let has_own_objects = self.image.is_none()
+            || settings["Volumes"]
+                .entries()
+                .any(|(path, _)| !path.starts_with('/'));
+        self.start(settings).await?;
+        Ok(Ok(has_own_objects))
     }
 
     /// Returns the settings of the image to keep, or null without one.
@@ -297,16 +317,20 @@ impl Keeper<'_> {
 
     /// Overrides all settings of the image that would run its code, create a volume, or make other programs notice the keeper.
     fn settings(&self, image: &str, image_settings: &Value) -> Value {
-        let blank = |field: &str| {
-            Value::from_iter(image_settings[field].entries().map(|(key, _)| (key, "")))
-        };
-        let mut all_labels = blank("Labels");
+        let inherited = image_settings["Labels"].entries();
+        let mut all_labels = Value::from_iter(inherited.map(|(name, _)| (name, "")));
+        // Docker compares a tmpfs with the cleaned path of a volume. No mount can prevent the volume for a relative path.
+        let paths = image_settings["Volumes"]
+            .entries()
+            .map(|(path, _)| mounts::clean(path));
+        let paths = paths.filter(|path| path.starts_with('/') && path != idle_program::PATH);
+        let temporary = Value::from_iter(paths.map(|path| (path, "")));
         all_labels[labels::KEEPER] = self.image.map_or(OWN_IMAGE, |_| "image").into();
         // If a prune has just removed a volume, the engine creates it again for this mount. The
         // mount therefore repeats the volume's labels.
         let mounts = self.volumes.iter().map(|(name, all_labels)| {
             json!({
-                "Type": "volume", "Source": name, "Target": format!("/arpanet2-volumes/{name}"), "ReadOnly": true,
+                "Type": "volume", "Source": name, "Target": format!("{VOLUMES_DIRECTORY}{name}"), "ReadOnly": true,
                 "VolumeOptions": {"NoCopy": true, "Labels": all_labels},
             })
         });
@@ -315,7 +339,7 @@ impl Keeper<'_> {
             "Image": image, "Entrypoint": [idle_program::PATH], "Cmd": [], "User": "0:0", "WorkingDir": "/",
             "Labels": all_labels, "Healthcheck": {"Test": ["NONE"]}, "StopSignal": "SIGKILL", "NetworkDisabled": true,
             "HostConfig": {
-                "Mounts": Value::from_iter(mounts.chain([program])), "Tmpfs": blank("Volumes"), "NetworkMode": "none", "Init": false,
+                "Mounts": Value::from_iter(mounts.chain([program])), "Tmpfs": temporary, "NetworkMode": "none", "Init": false,
                 "RestartPolicy": {"Name": "always"}, "LogConfig": {"Type": "none"},
                 "CapDrop": ["ALL"], "SecurityOpt": ["no-new-privileges", "label=disable"], "UsernsMode": "host",
             },

@@ -14,5 +14,7 @@ impl Capability {
     pub(crate) const MOVES: Self = Self(2);
     /// Version 0.1.4 adds the protection from prunes, and stores the requests of containers.
     pub(crate) const KEEPERS: Self = Self(3);
-    pub(crate) const LATEST: Self = Self::KEEPERS;
+    /// Version 0.1.5 ignores the variable `WEAVE_CIDR` in the containers of the service API.
+    pub(crate) const PLAIN_VARIABLES: Self = Self(4);
+    pub(crate) const LATEST: Self = Self::PLAIN_VARIABLES;
 }

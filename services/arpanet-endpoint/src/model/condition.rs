@@ -95,6 +95,14 @@ pub(crate) struct Condition {
 }
 
 impl Condition {
+    /// Returns the condition of a container that its engine has stopped during its start after a crash.
+    pub(crate) fn interrupted() -> Self {
+        Self::failed(
+            ServingState::Crashed,
+            "was stopped by a restart of its engine",
+        )
+    }
+
     pub(crate) const fn new(state: ServingState) -> Self {
         Self {
             state,

@@ -105,7 +105,7 @@ impl Place {
         if !labels.is_set(labels::CONFIG_HASH) && !labels.is_set(labels::ID) {
             return (name, Self::Current);
         }
-        match (Suffix::split(name), split_temporary(name)) {
+        match (Suffix::split(name), split_temporary_of(name, labels)) {
             ((replica, Some(Suffix::Next)), _) => (replica, Self::Next),
             ((replica, Some(Suffix::Old)), _) => (replica, Self::Old),
             ((replica, Some(_)), _) => (replica, Self::Failed),
@@ -145,6 +145,21 @@ pub(crate) fn split_temporary(name: &str) -> Option<(&str, &str)> {
     name.split_once('_').filter(|(start, _)| is_id(start))
 }
 
+/// Same as [`split_temporary`], for the name of a container with these labels.
+///
+/// The name of a project or of a replica can itself start with 12 hexadecimal digits and `_`.
+pub(crate) fn split_temporary_of<'a>(
+    name: &'a str,
+    labels: Labels<'_>,
+) -> Option<(&'a str, &'a str)> {
+    let (predecessor, replica) = split_temporary(name)?;
+    let project = labels.get(labels::PROJECT);
+    let starts_with_project = project.len() >= predecessor.len()
+        && name.starts_with(project)
+        && !replica.starts_with(project);
+    (!starts_with_project && labels.get(labels::REPLICA) != name).then_some((predecessor, replica))
+}
+
 /// A container of an engine or of an inventory. Both have the same identity.
 pub(crate) trait AnyContainer {
     fn id(&self) -> &str;
@@ -173,6 +188,11 @@ pub(crate) trait AnyContainer {
 
     fn place(&self) -> Place {
         Place::of(self.name(), self.labels(), self.is_running()).1
+    }
+
+    /// Returns the start of the id of the container that it replaces, as long as it has a [temporary name](temporary_name).
+    fn predecessor(&self) -> Option<&str> {
+        split_temporary_of(self.name(), self.labels()).map(|(id, _)| id)
     }
 
     fn generation(&self) -> Option<Generation> {

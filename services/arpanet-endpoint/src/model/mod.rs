@@ -19,7 +19,8 @@ pub(crate) use self::capability::Capability;
 pub(crate) use self::condition::{Condition, Defect};
 pub(crate) use self::data::{DISPOSABLE_HINT, Data, DataKind, data_of};
 pub(crate) use self::identity::{
-    AnyContainer, NO_PREDECESSOR, Place, ServiceId, split_temporary, temporary_name,
+    AnyContainer, NO_PREDECESSOR, Place, ServiceId, split_temporary, split_temporary_of,
+    temporary_name,
 };
 pub(crate) use self::inventory::{
     EngineInfo, Inventory, Removal, Removals, Stop, UsedPath, Vanished, VolumeSummary, stable_hash,

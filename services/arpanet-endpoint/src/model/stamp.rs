@@ -7,7 +7,7 @@ use arpanet_core::{AppAddr, NodeAddr, label};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Generation, addresses};
+use super::{Generation, addresses, split_temporary};
 use crate::docker::{Labels, Settings, labels};
 
 /// The parts of a client's request that its engine has not received. It is the value of the label [`labels::REQUEST`].
@@ -58,6 +58,7 @@ impl OriginalRequest {
 #[derive(Debug, Default)]
 pub(crate) struct Stamp {
     pub(crate) key: String,
+    pub(crate) replica: String,
     pub(crate) node: String,
     /// Why the node was chosen.
     pub(crate) reason: String,
@@ -87,7 +88,9 @@ impl Stamp {
         let former_addresses = addresses::to_text(&self.former_addresses);
         let memory = Some(settings.memory()).filter(|bytes| *bytes > 0);
         let bound = Vec::from_iter(self.bound.iter().map(PublicPort::to_string));
+        let replica = Some(self.replica).filter(|name| split_temporary(name).is_some());
         let values = [
+            (labels::REPLICA, replica),
             (label::PLACEMENT, Some(self.reason)),
             (labels::NODE, Some(self.node)),
             (labels::GROUP, Some(self.group)),

@@ -8,7 +8,7 @@ use arpanet_core::application::ServingState;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{AnyContainer, Condition, Data, DataKind, Place, ServiceId, split_temporary};
+use super::{AnyContainer, Condition, Data, DataKind, Place, ServiceId};
 use crate::docker::{Labels, labels};
 
 /// A container of an [inventory](super::Inventory).
@@ -160,6 +160,11 @@ impl ContainerSummary {
         self.data_of_kind(kind).any(|own| own == name)
     }
 
+    /// Whether it has the condition [`Condition::interrupted`].
+    pub(crate) fn is_interrupted(&self) -> bool {
+        (self.details.as_ref()).is_some_and(|details| details.condition == Condition::interrupted())
+    }
+
     /// Whether `arpanet.disposable` would make it stateless.
     pub(crate) fn has_only_anonymous_volumes(&self) -> bool {
         (self.all_data().first()).is_some_and(|data| data.kind == DataKind::Anonymous)
@@ -167,7 +172,8 @@ impl ContainerSummary {
 
     /// Whether it was created to replace the other container, and still has its temporary name.
     pub(crate) fn replaces(&self, other: &Self) -> bool {
-        split_temporary(&self.name).is_some_and(|(id, _)| other.id.starts_with(id))
+        self.predecessor()
+            .is_some_and(|id| other.id.starts_with(id))
     }
 
     /// Whether both containers would be the same one on one engine. Replicas of a service count if they would share a path there.

@@ -100,8 +100,12 @@ async fn remove_abandoned(inventories: &Inventories, request: &ContainerRequest)
     if request.predecessor.is_none() {
         return Ok(());
     }
+    // `a-b/c` and `a/b-c` have the same temporary names.
+    let is_abandoned = |found: &dyn AnyContainer| {
+        found.place() == Place::Temporary && found.labels().get(labels::PROJECT) == request.project
+    };
     match inventories.find(&request.name).await {
-        Ok(found) if found.container().place() != Place::Temporary => Ok(()),
+        Ok(found) if !is_abandoned(found.container()) => Ok(()),
         Ok(Found::Live(engine, found)) => engine.remove(found.id(), RemovalOptions::PLAIN).await,
         Ok(Found::Lost(lost)) => {
             let removal = Removal::new(lost.node.address, lost.summary.key());

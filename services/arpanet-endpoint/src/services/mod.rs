@@ -15,6 +15,7 @@ pub(crate) mod creation;
 pub(crate) mod global;
 mod homes;
 mod image_copies;
+mod interrupted;
 pub(crate) mod ports;
 pub(crate) mod recipe;
 mod reconciler;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::builder::{StoredRequest, stored_request};
 use super::{Services, addresses};
-use crate::decisions::fit::{Demands, lacks_socket};
+use crate::decisions::fit::{Demands, lacks_restriction};
 use crate::decisions::moves::Resident;
 use crate::decisions::overlap::requested_order;
 use crate::decisions::portability::{Emigrant, Neighbour};
@@ -223,7 +223,7 @@ impl Package {
             let demands = Demands::of(&recipe.settings);
             if let Some(cause) = nodes
                 .info(target.node)
-                .and_then(|info| lacks_socket(info, &demands))
+                .and_then(|info| lacks_restriction(info, &demands))
             {
                 return Err(Error::conflict(format!("{} {cause}", target.name)));
             }

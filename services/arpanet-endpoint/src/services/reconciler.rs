@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use super::Services;
 use super::global::spread::Originals;
 use super::image_copies::ImageCopies;
+use super::interrupted::InterruptedReplicas;
 use super::relocation::deputies::Deputies;
 use super::relocation::failover::Failover;
 use super::relocation::standby::Standby;
@@ -56,6 +57,7 @@ pub(super) fn start(services: &Arc<Services>) {
     run::<Arrivals>(services);
     run::<Originals>(services);
     run::<Restarts>(services);
+    run::<InterruptedReplicas>(services);
     run::<ImageCopies>(services);
     run::<Sweep>(services);
 }

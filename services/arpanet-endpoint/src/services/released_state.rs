@@ -12,10 +12,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::builder::StoredRequest;
 use super::homes::{Handover, RECORD_PREFIX};
 use super::recipe::Arrival;
 use super::relocation::transfer::source::Departure;
-use crate::docker::{Json, Labels, labels};
+use crate::docker::{Container, Json, Labels, labels};
 use crate::files::copies::CopiedFiles;
 use crate::files::uploads::Upload;
 use crate::model::{Generation, OriginalRequest, Place, addresses};
@@ -71,7 +72,12 @@ fn state_format_1_of_uploads_opens_whole() {
     for cluster in state_fixtures::find("application") {
         let all = open_all::<Vec<Upload>>(&cluster, Stored::Uploads);
         let files = BTreeSet::from_iter(all.iter().flat_map(uploaded_files));
-        assert_eq!(Vec::from_iter(files), [ROW, SECRET, CONFIG]);
+        let mut expected = vec![ROW, SECRET, CONFIG];
+        // Since 0.1.4, the cluster also has a service of `apply`.
+        if cluster.with_file_name("applied").exists() {
+            expected.insert(1, "/run/secrets/key: Apples");
+        }
+        assert_eq!(Vec::from_iter(files), expected);
     }
 }
 
@@ -87,6 +93,23 @@ fn state_format_1_of_recipes_opens_whole() {
         );
         assert_eq!(worker["ports"]["ports"], json!(["8081:80"]));
         assert_eq!(worker["files"]["trees"].items().len(), 1);
+    }
+}
+
+#[test]
+fn state_format_1_of_requests_and_spares_opens_whole() {
+    for applied in state_fixtures::find("applied") {
+        let cluster = applied.with_file_name("application");
+        let requests = open_all::<StoredRequest>(&cluster, Stored::Request);
+        let is_applied = |request: &Value| Labels(&request["settings"]["Labels"]).is_applied();
+        assert_eq!(
+            requests
+                .iter()
+                .filter(|request| is_applied(request))
+                .count(),
+            1
+        );
+        assert!(!open_all::<Container>(&cluster, Stored::Spare).is_empty());
     }
 }
 

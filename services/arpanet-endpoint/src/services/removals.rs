@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::reconciler::{Duty, Wake};
 use super::{Services, spares};
+use crate::docker::Container;
 use crate::error::{Error, Result};
 use crate::inventory::{Inventories, StoredState};
 use crate::model::{AnyContainer, Removal};
@@ -24,25 +25,28 @@ pub(crate) async fn remove(inventories: Arc<Inventories>, request: Remove) -> Re
     let Remove { container, options } = request;
     let site = &inventories.site;
     let inventory = site.inventory();
-    let inspected;
+    let mut inspected = None;
     let found: &(dyn AnyContainer + Sync) = match inventory.containers.get(&container) {
         Some(known) => known,
         None => {
             let Ok(found) = site.local.inspect(&container).await else {
                 return site.local.remove_in_engine(&container, options).await;
             };
-            inspected = found;
-            &inspected
+            inspected.insert(found)
         }
     };
-    let (id, key) = (found.id(), found.key());
+    let (id, key) = (&*found.id().to_owned(), &*found.key().to_owned());
     let _lock = site.lock_locally(LocalLock::Spare(key)).await;
     if options.is_prune && inventories.claims.has_spare(key) {
         return Err(Error::conflict("the container is about to start"));
     }
     let nodes = site.nodes();
+    let described = inspected.or_else(|| inventories.last_listed(id));
     site.local.remove_in_engine(&container, options).await?;
     inventories.note_removal(id);
+    for name in Vec::from_iter(described.iter().flat_map(Container::covered_volumes)) {
+        let _ = site.local.remove_volume(name).await;
+    }
     // A full disk must not fail a removal. The reconciler repeats these steps.
     let _ = spares::release(&inventories, key).await;
     if let Some((node, known)) = nodes.container(id) {

@@ -144,6 +144,7 @@ impl Successor<'_> {
             .for_each(|ports| ports.home = current(ports.home));
         Stamp {
             key: self.key.clone(),
+            replica: recipe.name.clone(),
             node: node.to_string(),
             reason: format!("{node} has taken it over from {from}"),
             group: labels.get(labels::GROUP).to_owned(),

@@ -125,6 +125,25 @@ async fn other_spellings_of_a_route_gain_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_action_with_the_method_of_a_read_does_not_reach_its_container() {
+    let cluster = SimulatedCluster::start().await;
+    let (docker, web) = (cluster.docker(0), Service::stateless("web", 1).on(1));
+    docker.run(&web).await.unwrap();
+    for action in ["stop", "restart", "start", "kill", "rename?name=other"] {
+        let response = docker.send(&format!("GET /containers/web/{action}")).await;
+        assert_refused(response, &["404"]);
+    }
+    assert!(
+        cluster.hosts[1]
+            .engine
+            .state()
+            .find("web")
+            .unwrap()
+            .is_running()
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_filter_confirms_a_guess_of_a_hidden_value() {
     let cluster = SimulatedCluster::start().await;
     for (filters, expected) in [

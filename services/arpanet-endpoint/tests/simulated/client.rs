@@ -1,9 +1,12 @@
 //! Sends the request sequences of Docker's client and of Compose 2.40, for the project `shop`.
 
-use arpanet_testkit::engine::{IMAGE, IMAGE_WITH_VOLUME, call, call_as, call_with_bytes, filters};
+use arpanet_testkit::engine::{
+    IMAGE, IMAGE_WITH_VOLUME, call, call_with_bytes, call_with_headers, filters,
+};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 use crate::cluster::NETWORK;
@@ -160,11 +163,14 @@ pub(crate) fn archive(files: &[(&str, &str)]) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
-const REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(crate) struct Docker {
     connect: Box<dyn Fn() -> DuplexStream>,
-    pub(crate) agent: &'static str,
+    /// The trace id of the current run of Compose. `None` for other clients.
+    trace_id: Mutex<Option<u128>>,
+    /// The time that each request for a stop needs to arrive.
+    pub(crate) stop_delay: Duration,
     /// The responses to creations.
     pub(crate) created: Mutex<Vec<Value>>,
     /// The ids in the removals that were accepted.
@@ -175,9 +181,28 @@ impl Docker {
     pub(crate) fn new(connect: impl Fn() -> DuplexStream + 'static) -> Self {
         Self {
             connect: Box::new(connect),
-            agent: "Docker-Client",
+            trace_id: Mutex::default(),
+            stop_delay: Duration::ZERO,
             created: Mutex::default(),
             removed: Mutex::default(),
+        }
+    }
+
+    /// Gives the further requests the headers of a new run of Compose.
+    pub(crate) fn begin_compose_run(&self) {
+        *self.trace_id.lock() = Some(rand::random());
+    }
+
+    fn headers(&self) -> Vec<(&'static str, String)> {
+        match *self.trace_id.lock() {
+            None => vec![("user-agent", "Docker-Client".to_owned())],
+            Some(trace) => {
+                let span = rand::random::<u64>();
+                vec![
+                    ("user-agent", "compose/test".to_owned()),
+                    ("traceparent", format!("00-{trace:032x}-{span:016x}-01")),
+                ]
+            }
         }
     }
 
@@ -197,7 +222,11 @@ impl Docker {
             .filter(|it| !it.is_null())
             .map(Value::to_string)
             .unwrap_or_default();
-        let response = call_as(self.agent, (self.connect)(), line, body.into());
+        if line.ends_with("/stop") && !self.stop_delay.is_zero() {
+            tokio::time::sleep(self.stop_delay).await;
+        }
+        let headers = self.headers();
+        let response = call_with_headers(&headers, (self.connect)(), line, body.into());
         let response = tokio::time::timeout(REQUEST_TIMEOUT, response);
         match response.await.unwrap_or_else(|_| panic!("{line} hangs")) {
             (..400, body) => Ok(body),
@@ -210,8 +239,10 @@ impl Docker {
 
     /// Sends a request without a body, and returns its connection, which stays open as in a client's pool.
     pub(crate) async fn send_and_keep_open(&self, line: &str) -> DuplexStream {
-        let (mut stream, agent) = ((self.connect)(), self.agent);
-        let request = format!("{line} HTTP/1.1\r\nHost: docker\r\nUser-Agent: {agent}\r\n\r\n");
+        let (mut stream, headers) = ((self.connect)(), self.headers().into_iter());
+        let headers =
+            String::from_iter(headers.map(|(name, value)| format!("{name}: {value}\r\n")));
+        let request = format!("{line} HTTP/1.1\r\nHost: docker\r\n{headers}\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
         stream.read_u8().await.unwrap();
         stream

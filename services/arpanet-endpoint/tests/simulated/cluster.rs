@@ -11,7 +11,7 @@ use arpanet_endpoint::Access;
 use arpanet_testkit::engine::{EngineCluster, FakeEngine};
 use arpanet_testkit::random_tests::for_each_seed;
 use arpanet_testkit::simulation::{TestImage, World};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::client::Docker;
 
@@ -108,6 +108,18 @@ impl SimulatedCluster {
         let setting =
             (self.node(0)).put_record(FailoverSettings::KEY, r#"{"by_restart_policy": true}"#);
         setting.await.unwrap();
+    }
+
+    /// Gives all engines an image with these settings. Its containers run until they are stopped.
+    pub(crate) fn add_image(&self, name: &str, settings: &Value) {
+        let id = format!("sha256:{:e>64}", self.hosts[0].engine.state().images.len());
+        let image = json!({
+            "Id": id, "RepoTags": [format!("{name}:latest")], "Architecture": "amd64", "Created": 1,
+            "Config": settings, "RootFS": {"Layers": [id]},
+        });
+        for host in &self.hosts {
+            host.engine.state().images.insert(id.clone(), image.clone());
+        }
     }
 
     /// `docker system prune -af --volumes` on a host's own engine. As before Docker 23, this includes named volumes.

@@ -187,8 +187,8 @@ pub(crate) struct Compose {
 
 impl Compose {
     pub(crate) fn new(cluster: &SimulatedCluster, host: usize, is_version_5: bool) -> Self {
-        let mut docker = cluster.docker(host);
-        docker.agent = "compose/test";
+        let docker = cluster.docker(host);
+        docker.begin_compose_run();
         Self {
             docker,
             is_version_5,
@@ -249,6 +249,7 @@ impl Compose {
     pub(crate) async fn create(&self, project: &[Spec], version: usize) -> Outcome {
         let (docker, mut first_ids, mut stopped) =
             (&self.docker, BTreeMap::<_, String>::new(), Vec::new());
+        docker.begin_compose_run();
         let existing = docker.project().await;
         for spec in project {
             let service = spec.service(version, spec.owner.map(|name| &*first_ids[name]));

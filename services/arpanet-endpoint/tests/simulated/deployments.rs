@@ -37,11 +37,11 @@ fn version_of(container: &Container) -> &str {
 }
 
 impl SimulatedCluster {
-    fn api(&self, host: usize) -> Arc<dyn Deployments> {
+    pub(crate) fn api(&self, host: usize) -> Arc<dyn Deployments> {
         self.endpoint(host).deployments()
     }
 
-    async fn apply(&self, host: usize, spec: &ServiceSpec) -> Result<Applied> {
+    pub(crate) async fn apply(&self, host: usize, spec: &ServiceSpec) -> Result<Applied> {
         self.api(host).apply(spec).await?.finished().await
     }
 

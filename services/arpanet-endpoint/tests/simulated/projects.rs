@@ -13,7 +13,7 @@ use crate::deploys::containers;
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-fn generate(random: &mut StdRng) -> Vec<Spec> {
+pub(crate) fn generate(random: &mut StdRng) -> Vec<Spec> {
     let mut project = Vec::<Spec>::new();
     for name in &NAMES[..random.random_range(2..=NAMES.len())] {
         let owners = Vec::from_iter(project.iter().filter(|it| !it.is_job && it.owner.is_none()));
@@ -185,6 +185,7 @@ fn a_good_version_comes_up_and_a_broken_one_leaves_each_service_running() {
             wait(10).await;
             assert_comes_up(cluster, &compose, &project, 4).await;
             assert_eq!(cluster.status(1).await, "", "{broken:?}");
+            compose.docker.begin_compose_run();
             compose.docker.down(&[]).await.unwrap();
             wait(35).await;
             assert_eq!(containers(cluster), [""; 0], "{broken:?}");
@@ -271,6 +272,7 @@ async fn nothing_returns_after_a_mere_creation_or_an_up_that_has_succeeded() {
         assert_comes_up(cluster, &compose, &project, 2).await;
         project[0].flaw = Some(Flaw::Exits);
         compose.up(&project, 3).await.unwrap();
+        compose.docker.begin_compose_run();
         compose.docker.project().await;
         compose.docker.inspect("shop-worker-1").await.unwrap();
         wait(10).await;

@@ -54,10 +54,16 @@ impl EngineState {
         *self.ailment.borrow()
     }
 
-    /// Stops the engine of a host that stays on. With `live_restore`, its containers keep running. [`power_on`](Self::power_on) starts it again.
-    pub fn stop(&mut self, live_restore: bool) {
+    /// Kills the engine of a host that stays on. Its containers run until [`power_on`](Self::power_on) stops them.
+    pub fn crash(&mut self) {
         self.power.cancel();
         (self.events, self.subscribers) = (Vec::new(), Vec::new());
+    }
+
+    /// Stops the engine of a host that stays on. With `live_restore`, its containers keep running. [`power_on`](Self::power_on) starts it again.
+    pub fn stop(&mut self, live_restore: bool) {
+        self.crash();
+        self.has_live_restore = live_restore;
         let running = self.containers.values_mut().filter(|it| it.is_running());
         running.filter(|_| !live_restore).for_each(|it| it.end(143));
         if let Some(observer) = &mut self.observer {

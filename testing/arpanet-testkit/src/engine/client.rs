@@ -46,12 +46,25 @@ pub async fn call_as(
     line: &str,
     body: Vec<u8>,
 ) -> Reply {
+    call_with_headers(&[("user-agent", agent.to_owned())], stream, line, body).await
+}
+
+/// Same as [`call_with_bytes`], with these headers in place of the `User-Agent`.
+pub async fn call_with_headers(
+    headers: &[(&str, String)],
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    line: &str,
+    body: Vec<u8>,
+) -> Reply {
     let (method, target) = line.split_once(' ').unwrap();
-    let request = hyper::Request::builder().method(method).uri(target);
-    let request = request
+    let mut request = hyper::Request::builder()
+        .method(method)
+        .uri(target)
         .header("host", "docker")
-        .header("user-agent", agent)
         .header("content-type", "application/json");
+    for (name, value) in headers {
+        request = request.header(*name, value);
+    }
     let request = request.body(Full::new(Bytes::from(body))).unwrap();
     let exchange = async {
         let (mut sender, connection) =

@@ -299,6 +299,11 @@ impl EngineState {
         if let Some(check) = image["Config"].get("Healthcheck") {
             body["Healthcheck"] = check.clone();
         }
+        for (name, value) in image["Config"]["Labels"].as_object().into_iter().flatten() {
+            if body["Labels"].get(name).is_none() {
+                body["Labels"][name] = value.clone();
+            }
+        }
         let name = request.query.get("name").filter(|name| !name.is_empty());
         let name = self.free_name(name.map_or(&id[..8], String::as_str))?;
         let mut requested = Vec::new();
@@ -324,7 +329,13 @@ impl EngineState {
                 mount["ReadOnly"] != true,
             ));
         }
+        let temporary = texts(&body["HostConfig"]["Tmpfs"]);
+        let mut targets = requested.iter().map(|mount| &mount.1).chain(&temporary);
+        if let Some(target) = targets.find(|target| !target.starts_with('/')) {
+            return Err((400, format!("the mount path '{target}' must be absolute")));
+        }
         for target in [texts(&body["Volumes"]), texts(&image["Config"]["Volumes"])].concat() {
+            let target = target.trim_end_matches('/').to_owned();
             if requested.iter().all(|it| it.1 != target)
                 && body["HostConfig"]["Tmpfs"].get(&target).is_none()
             {
@@ -413,6 +424,20 @@ impl EngineState {
         (container.is_unhealthy, container.is_starting) = (is_unhealthy, false);
         let status = if is_unhealthy { "unhealthy" } else { "healthy" };
         self.emit_container(&format!("health_status: {status}"), id, None);
+    }
+
+    /// Stops the containers that have outlasted a crash of the engine. As in Docker, only the policy `always` starts them again.
+    pub(super) fn stop_leftovers(&mut self) {
+        let running = self.containers.values().filter(|own| own.is_running());
+        for id in Vec::from_iter(running.map(|own| own.id.clone())) {
+            self.kill(&id, 15);
+            self.emit_container("stop", &id, None);
+            let container = self.containers.get_mut(&id).unwrap();
+            container.is_expected =
+                container.body["HostConfig"]["RestartPolicy"]["Name"] == "always";
+            // Most servers handle the signal.
+            container.exit_code = 0;
+        }
     }
 
     fn kill(&mut self, id: &str, signal: i64) {

@@ -35,7 +35,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 pub use self::ailments::Ailment;
-pub use self::client::{Reply, call, call_as, call_with_bytes, filters};
+pub use self::client::{Reply, call, call_as, call_with_bytes, call_with_headers, filters};
 pub use self::cluster::EngineCluster;
 pub use self::containers::Container;
 pub use self::files::File;
@@ -91,6 +91,8 @@ pub struct EngineState {
     pub refuses_removals: bool,
     /// A volume whose removal fails, as if a disk were mounted at its directory.
     pub busy_volume: Option<String>,
+    /// The `X-Registry-Auth` with which the registry describes any image. It serves no pulls.
+    pub registry_credentials: Option<String>,
     /// The method and the path of each request so far, without the version.
     pub requests: Vec<String>,
     /// The size of all responses in JSON so far.
@@ -108,6 +110,10 @@ pub struct EngineState {
     events: Vec<Value>,
     subscribers: Vec<mpsc::UnboundedSender<Value>>,
     observer: Option<Observer>,
+    /// Whether its containers outlast its next start.
+    has_live_restore: bool,
+    /// The end of the engine's last start, at which it creates its default bridge.
+    started: SystemTime,
     /// Cancelled while the engine is off.
     power: CancellationToken,
 }
@@ -129,6 +135,7 @@ impl FakeEngine {
             root: None,
             refuses_removals: false,
             busy_volume: None,
+            registry_credentials: None,
             requests: Vec::new(),
             response_bytes: 0,
             execs: BTreeSet::new(),
@@ -140,6 +147,8 @@ impl FakeEngine {
             events: Vec::new(),
             subscribers: Vec::new(),
             observer: None,
+            has_live_restore: false,
+            started: SystemTime::now(),
             power: CancellationToken::new(),
         })))
     }
@@ -198,6 +207,10 @@ impl EngineState {
 
     /// Starts the engine, which applies the restart policies.
     pub fn power_on(&mut self) {
+        if self.power.is_cancelled() && !std::mem::take(&mut self.has_live_restore) {
+            self.stop_leftovers();
+            self.started = SystemTime::now();
+        }
         self.power = CancellationToken::new();
         let due = self
             .containers

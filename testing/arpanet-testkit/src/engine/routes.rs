@@ -144,6 +144,12 @@ fn answer(
         (_, ["exec", id, _]) if state.execs.contains(*id) => Ok((200, json!({"ExitCode": 0}))),
         (_, ["exec", id, _]) => Err((404, format!("No such exec instance: {id}"))),
         ("POST", ["networks", name, "connect"]) => state.connect(name, &request.body),
+        ("GET", ["distribution", ..]) if let Some(valid) = &state.registry_credentials => {
+            match head.headers.get("x-registry-auth") {
+                Some(header) if header == valid => Ok((200, json!({"Platforms": []}))),
+                _ => Err((401, "authentication required".to_owned())),
+            }
+        }
         (method, ["images", rest @ ..]) => state.route_images(method, rest, &request),
         (method, ["containers", rest @ ..]) => state.route_containers(method, rest, &request),
         (method, ["volumes", rest @ ..]) => state.route_volumes(method, rest, &request),
@@ -175,6 +181,10 @@ impl EngineState {
             ),
             ["info"] => Some(json!({"DockerRootDir": DATA_ROOT})),
             ["networks"] => Some(self.networks.iter().map(network).collect()),
+            ["networks", "bridge"] => {
+                let created = humantime::format_rfc3339_nanos(self.started).to_string();
+                Some(json!({"Name": "bridge", "Driver": "bridge", "Created": created}))
+            }
             ["networks", name] => self.networks.get_key_value(*name).map(network),
             _ => return Err((501, format!("the fake engine lacks {path:?}"))),
         };

@@ -4,7 +4,9 @@
 //! and starts it later. For a successor that starts first, the endpoint skips the stop and the removal ([`recreations`]), and gives it the
 //! suffix `next` in place of the name. Its start then begins the [deploy](crate::services::replacement::groups::deploy). The [`view`]
 //! decides which of the containers a client sees meanwhile. [`command`] follows an `up` as a whole, across its services.
+//! The reads of another [`Client`] affect neither.
 
+mod client;
 pub(super) mod command;
 pub(super) mod recreations;
 pub(super) mod view;
@@ -12,6 +14,7 @@ pub(super) mod view;
 use futures_util::future::join_all;
 use hyper::Method;
 
+pub(crate) use self::client::Client;
 use super::DockerApi;
 use crate::decisions::creation::Predecessor;
 use crate::decisions::request::ContainerRequest;
@@ -19,7 +22,7 @@ use crate::docker::{Container, Json, labels};
 use crate::error::Result;
 use crate::files::uploads;
 use crate::model::{
-    AnyContainer, EngineInfo, Member, Place, Transfer, split_temporary, temporary_name,
+    AnyContainer, EngineInfo, Member, Place, Transfer, split_temporary_of, temporary_name,
 };
 use crate::services::builder::NoteHook;
 use crate::services::replacement::ending::{self, End};
@@ -32,16 +35,20 @@ pub(super) const OUTDATED_HASH: &str = "lost";
 
 /// Returns the start of the id of the container that a new one replaces.
 pub(super) fn predecessor_of(request: &ContainerRequest) -> Option<String> {
-    let (id, _) = split_temporary(&request.name).filter(|_| !request.project.is_empty())?;
-    Some(id.to_owned())
+    let (id, _) = split_temporary_of(&request.name, request.labels())?;
+    (!request.project.is_empty()).then(|| id.to_owned())
 }
 
 /// Prepares for the stop and the removal of the predecessor, which follow the creation of a successor.
-pub(super) async fn expect_end(api: &DockerApi, predecessor: &Predecessor) -> Result<()> {
+pub(super) async fn expect_end(
+    api: &DockerApi,
+    predecessor: &Predecessor,
+    client: Client,
+) -> Result<()> {
     match predecessor {
         Predecessor::Ordinary => {}
         Predecessor::Lost(id) => api.stopped.insert(id),
-        Predecessor::Overlapping(id) => api.recreations.insert(id).await?,
+        Predecessor::Overlapping(id) => api.recreations.insert(id, client).await?,
     }
     Ok(())
 }
@@ -49,12 +56,17 @@ pub(super) async fn expect_end(api: &DockerApi, predecessor: &Predecessor) -> Re
 /// Prepares the stop or the removal of an inspected container. Returns false if the request needs no further action.
 ///
 /// A predecessor whose successor starts first keeps running.
-pub(super) async fn prepare_end(api: &DockerApi, live: Inspected<'_>, end: &End) -> Result<bool> {
+pub(super) async fn prepare_end(
+    api: &DockerApi,
+    live: Inspected<'_>,
+    end: &End,
+    client: Client,
+) -> Result<bool> {
     let container = live.container;
-    if !api.recreations.contains(container.id()) {
+    if !api.recreations.contains(container.id(), client) {
         return ending::prepare(live, end).await;
     } else if let End::Removal { .. } = end {
-        api.recreations.remove(container.id()).await;
+        api.recreations.remove(container.id(), client).await;
     }
     Ok(container.place() != Place::Current || !container.is_running())
 }
@@ -80,12 +92,13 @@ pub(super) async fn take_known_step(
     let Some(engine) = node.engine.as_ref().filter(|_| is_usable) else {
         return false;
     };
+    let client = Client::of(request);
     match (action, known.place()) {
         ("stop" | "", Place::Current)
-            if known.is_running && api.recreations.contains(reference) =>
+            if known.is_running && api.recreations.contains(reference, client) =>
         {
             if action.is_empty() {
-                api.recreations.remove(reference).await;
+                api.recreations.remove(reference, client).await;
             }
             true
         }
@@ -107,7 +120,9 @@ pub(super) fn is_part_of_deploy(
     action: &str,
 ) -> bool {
     match action {
-        "stop" | "" => api.recreations.contains(container.id()),
+        "stop" | "" => api
+            .recreations
+            .contains(container.id(), Client::of(request)),
         "json" | "rename" | "start" => [Place::Temporary, Place::Next].contains(&container.place()),
         "archive" => container.place() == Place::Next && request.method == Method::PUT,
         _ => false,

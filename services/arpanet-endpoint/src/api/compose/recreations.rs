@@ -11,14 +11,18 @@ use arpanet_core::Result;
 use arpanet_core::blocking::PersistedValue;
 use tokio::time::Instant;
 
+use super::Client;
 use crate::transport::state_file;
 
 /// Compose stops and removes a predecessor right after the creation of its successor, but an agent can restart in between.
+/// Without a trace id, the stop of any client counts as that step for this time.
 const RECREATION_TIME: Duration = Duration::from_secs(25);
-/// A client that lists a project later than this after a creation has begun another command.
-const COMMAND_TIME: Duration = Duration::from_secs(1);
+/// With a trace id, no other client is affected, so a slow one has much more time.
+const TRACED_RECREATION_TIME: Duration = Duration::from_secs(60 * 60);
 
-/// The starts of the ids of containers for which a client has just created a successor that starts first, with the time of that.
+/// The containers for which a client has just created a successor that starts first, with the time of that.
+///
+/// A key is the start of the container's id. If the client has a trace id, a space and that follow.
 #[derive(Debug)]
 pub(crate) struct Recreations {
     times: PersistedValue<BTreeMap<String, SystemTime>>,
@@ -38,38 +42,43 @@ impl Recreations {
         self.opened.0 + self.opened.1.elapsed()
     }
 
-    fn is_within(&self, time: SystemTime, limit: Duration) -> bool {
+    fn is_current(&self, key: &str, time: SystemTime) -> bool {
+        let limit = match key.contains(' ') {
+            true => TRACED_RECREATION_TIME,
+            false => RECREATION_TIME,
+        };
         self.now().duration_since(time).is_ok_and(|age| age < limit)
     }
 
-    pub(crate) async fn insert(&self, predecessor: &str) -> Result<()> {
+    pub(crate) async fn insert(&self, predecessor: &str, client: Client) -> Result<()> {
+        let key = match client.trace_id() {
+            Some(trace_id) => format!("{predecessor} {trace_id}"),
+            None => predecessor.to_owned(),
+        };
         let insert = self.times.change(|all| {
-            all.retain(|_, time| self.is_within(*time, RECREATION_TIME));
-            all.insert(predecessor.to_owned(), self.now());
+            all.retain(|key, time| self.is_current(key, *time));
+            all.insert(key, self.now());
         });
         insert.await
     }
 
-    pub(super) fn contains(&self, id: &str) -> bool {
-        self.has_begun(id, RECREATION_TIME)
-    }
-
-    fn has_begun(&self, id: &str, limit: Duration) -> bool {
+    /// Whether this client's stop or removal of a container is a step of its recreation.
+    pub(super) fn contains(&self, id: &str, client: Client) -> bool {
         let all = self.times.get();
-        (all.iter()).any(|(start, time)| id.starts_with(start) && self.is_within(*time, limit))
+        (all.iter()).any(|(key, time)| matches(key, id, client) && self.is_current(key, *time))
     }
 
-    pub(super) async fn remove(&self, id: &str) {
-        let is_other = |start: &String, _: &mut SystemTime| !id.starts_with(start);
+    pub(super) async fn remove(&self, id: &str, client: Client) {
+        let is_other = |key: &String, _: &mut SystemTime| !matches(key, id, client);
         let _ = self.times.change(|all| all.retain(is_other)).await;
     }
+}
 
-    /// Ends the recreations of these containers, which an interrupted client has not completed.
-    pub(crate) async fn expire(&self, ids: &[&str]) {
-        for id in ids {
-            if self.contains(id) && !self.has_begun(id, COMMAND_TIME) {
-                self.remove(id).await;
-            }
+fn matches(key: &str, id: &str, client: Client) -> bool {
+    match key.split_once(' ') {
+        Some((start, trace_id)) => {
+            id.starts_with(start) && trace_id.parse().ok() == client.trace_id()
         }
+        None => id.starts_with(key),
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::api::networks::ids;
-use crate::api::{DockerApi, compose};
+use crate::api::{Client, DockerApi, compose};
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Json, Labels, Settings, add_report};
 use crate::error::Result;
@@ -17,13 +17,16 @@ pub(crate) async fn create(
     api: Arc<DockerApi>,
     parameters: Parameters,
     mut json: Value,
-    is_compose: bool,
+    client: Client,
 ) -> Result<Value> {
     ids::translate_creation(&api.services.site, &mut json);
     let settings = Settings { json };
     let all_labels = settings.labels().0.clone();
-    match create_in_turn(&api, parameters, settings, is_compose).await {
-        Err(error) => Err(api.commands.fail_creation(Labels(&all_labels), error).await),
+    match create_in_turn(&api, parameters, settings, client).await {
+        Err(error) => Err(api
+            .commands
+            .fail_creation(Labels(&all_labels), error, client)
+            .await),
         created => created,
     }
 }
@@ -32,12 +35,12 @@ async fn create_in_turn(
     api: &DockerApi,
     parameters: Parameters,
     settings: Settings,
-    is_compose: bool,
+    client: Client,
 ) -> Result<Value> {
     let (site, name) = (&api.services.site, parameters.query.get("name").to_owned());
     let step = api
         .commands
-        .begin_or_continue(settings.labels(), is_compose)
+        .begin_or_continue(settings.labels(), client)
         .await?;
     let mut request = ContainerRequest::new(&name, settings, parameters)?;
     if request.settings.image().is_empty() {
@@ -49,7 +52,7 @@ async fn create_in_turn(
     request.predecessor = compose::predecessor_of(&request);
     let predecessor = request.predecessor.clone();
     let created = creation::create(&api.services, request).await?;
-    compose::expect_end(api, &created.plan.predecessor).await?;
+    compose::expect_end(api, &created.plan.predecessor, client).await?;
     if let Some(step) = step {
         step.note_creation(&created, predecessor).await;
     }

@@ -6,7 +6,7 @@ use arpanet_core::NodeAddr;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 
-use crate::api::DockerApi;
+use crate::api::{Client, DockerApi};
 use crate::docker::{Container, Json};
 use crate::error::{Error, Result};
 use crate::transport::{Engine, Request, Response, proxy, response};
@@ -25,8 +25,12 @@ pub(super) async fn create(
     request: Request,
     hooked: Option<&Container>,
 ) -> Result<Response> {
+    let client = Client::of(&request);
     let created = engine.json(request).await?;
-    hooked.inspect(|container| api.commands.note_exec(container, created["Id"].text()));
+    hooked.inspect(|container| {
+        api.commands
+            .note_exec(container, client, created["Id"].text())
+    });
     let mut execs = api.execs.0.lock();
     execs.push_front((created["Id"].text().to_owned(), engine.node));
     execs.truncate(MAX_REMEMBERED);

@@ -10,11 +10,11 @@ use futures_util::future::join_all;
 use super::lost::LostView;
 use super::ports::{PortDisplay, PortFilter};
 use super::{original, vanished};
-use crate::api::DockerApi;
 use crate::api::compose::command;
 use crate::api::compose::view::Viewer;
 use crate::api::images::containers::{translate_ancestors, translate_lists};
 use crate::api::networks::ids;
+use crate::api::{Client, DockerApi};
 use crate::docker::{Container, Json, labels};
 use crate::error::Result;
 use crate::inventory::{Found, Inventories, last_seen};
@@ -161,10 +161,11 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     let limit = limit.filter(|limit| *limit > 0);
     let (mut filters, has_all) = (request.query.filters(), request.query.is_true("all"));
     let (count, viewer) = (filters.0.len(), Viewer::of(&filters, has_all));
-    if let Some(project) = command::project_of(&filters)
-        .filter(|_| viewer == Viewer::Compose || command::is_from_compose(&request))
+    let client = Client::of(&request);
+    if let Some(project) =
+        command::project_of(&filters).filter(|_| viewer == Viewer::Compose || client.is_compose())
     {
-        api.commands.settle(Some(project)).await;
+        api.commands.prepare_list(project, client).await;
     }
     let cluster_filters = ClusterFilters::take(inventories, &mut filters).await?;
     // An engine would count hidden keepers towards the limit, so the endpoint applies the limit itself.
@@ -263,10 +264,6 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     }
     containers.sort_by_key(|(rank, _)| Reverse(*rank));
     let mut containers = Vec::from_iter(containers.into_iter().map(|(_, container)| container));
-    if viewer == Viewer::Compose {
-        let ids = Vec::from_iter(containers.iter().map(Container::id));
-        api.recreations.expire(&ids).await;
-    }
     viewer.apply(&mut containers);
     containers.truncate(limit.unwrap_or(usize::MAX));
     let listed = containers.into_iter().map(|container| container.json);

@@ -16,10 +16,10 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use self::ports::PortDisplay;
-use super::compose::command::{is_from_compose, starts};
+use super::compose::command::starts;
 use super::images::containers::translate_inspected;
 use super::networks::ids;
-use super::{DockerApi, compose};
+use super::{Client, DockerApi, compose};
 use crate::docker::{Container, Json, Status};
 use crate::error::Result;
 use crate::files::{copies, uploads};
@@ -35,6 +35,11 @@ use crate::transport::{
     Site, can_be_race, proxy, response,
 };
 
+/// The actions that an engine accepts only with `POST`. The endpoint applies some of them itself.
+const CHANGES: [&str; 9] = [
+    "exec", "kill", "pause", "rename", "restart", "start", "stop", "unpause", "update",
+];
+
 /// Handles `/containers/PATH`.
 pub(super) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<Response> {
     let path = &*request.subpath();
@@ -42,7 +47,10 @@ pub(super) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
     let attached = path.strip_suffix("/attach/ws");
     let named = attached.map(|reference| (reference, "attach/ws"));
     let named = named.or_else(|| path.rsplit_once('/'));
-    let named = named.filter(|(_, action)| !action.is_empty());
+    // A proxy in front of the socket can allow each `GET`, so that must change nothing.
+    let named = named.filter(|(_, action)| {
+        !action.is_empty() && (method == Method::POST || !CHANGES.contains(action))
+    });
     match (method.as_str(), path, named) {
         ("GET", "json", _) => list::list(api, request).await,
         ("POST", "prune", _) => prune::prune(&site.nodes(), &request).await,
@@ -52,7 +60,7 @@ pub(super) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
                 Arc::clone(api),
                 Parameters::of(&request),
                 body,
-                is_from_compose(&request),
+                Client::of(&request),
             );
             let created = site.complete(creation).await?;
             Ok(response::json(StatusCode::CREATED, &created))
@@ -72,12 +80,14 @@ async fn call_in_command(
     action: &str,
     request: Request,
 ) -> Result<Response> {
-    let is_compose = is_from_compose(&request);
+    let client = Client::of(&request);
+    let is_compose = client.is_compose();
     let is_step = ["", "stop", "rename", "start"].contains(&action)
         || (is_compose && ["json", "archive", "exec"].contains(&action));
     if is_compose && is_step {
-        api.commands.note_connection(reference, &request.connection);
-        api.commands.check(reference).await?;
+        api.commands
+            .note_connection(reference, client, &request.connection);
+        api.commands.check(reference, client).await?;
     }
     let nodes = || api.services.site.nodes();
     match Box::pin(call(api, reference, action, request)).await {
@@ -90,9 +100,9 @@ async fn call_in_command(
         }
         Err(error) if is_step && (is_compose || action == "start") => {
             if action == "json" {
-                api.commands.check_after_deploy(reference).await?;
+                api.commands.check_after_deploy(reference, client).await?;
             }
-            Err(api.commands.fail(reference, error, is_compose).await)
+            Err(api.commands.fail(reference, error, client).await)
         }
         result => result,
     }
@@ -216,9 +226,9 @@ async fn call_live(
 ) -> Result<Response> {
     let (site, inventories) = (&api.services.site, &api.services.inventories);
     let (parameters, is_forced) = (Parameters::of(&request), request.query.is_true("force"));
-    let (live, is_compose) = (
+    let (live, client) = (
         Inspected::new(inventories, engine, &container),
-        is_from_compose(&request),
+        Client::of(&request),
     );
     if ["restart", "kill", "pause", "unpause"].contains(&action) && global::is_original(&container)
     {
@@ -227,10 +237,11 @@ async fn call_live(
     match action {
         "json" => {
             let shown = Container::new(present(site, engine, container, &request).await);
-            if is_compose {
-                api.commands.note_inspection(&shown, &request.connection);
+            if client.is_compose() {
+                api.commands
+                    .note_inspection(&shown, client, &request.connection);
                 if shown.status() == Status::Ended || shown.has_health("unhealthy") {
-                    api.commands.check_after_deploy(shown.id()).await?;
+                    api.commands.check_after_deploy(shown.id(), client).await?;
                 }
             }
             Ok(response::ok(&shown.json))
@@ -240,7 +251,7 @@ async fn call_live(
             engine,
             &container,
             &parameters,
-            is_compose,
+            client,
         ))
         .await?
         .into_response()),
@@ -254,7 +265,8 @@ async fn call_live(
         "exec" | "kill" => {
             // Such a command often makes the program read its files again.
             let _ = copies::refresh_on(site, engine, &container, false).await;
-            let is_hook = compose::note_hook(engine, &container, &mut request).await && is_compose;
+            let is_hook =
+                compose::note_hook(engine, &container, &mut request).await && client.is_compose();
             match action {
                 "exec" => exec::create(api, engine, request, is_hook.then_some(&container)).await,
                 _ => proxy::forward(site, engine, request).await,
@@ -264,9 +276,9 @@ async fn call_live(
             let end = End::Stop(parameters.clone());
             let step = api
                 .commands
-                .begin_or_continue(container.labels(), is_compose)
+                .begin_or_continue(container.labels(), client)
                 .await?;
-            if !compose::prepare_end(api, live, &end).await?
+            if !compose::prepare_end(api, live, &end, client).await?
                 || step
                     .as_ref()
                     .is_some_and(|step| !step.note_stop(engine, &container))
@@ -277,7 +289,7 @@ async fn call_live(
         }
         "rename" => {
             let name = request.query.get("name").trim_start_matches('/');
-            let _step = api.commands.step(container.labels(), is_compose).await?;
+            let _step = api.commands.step(container.labels(), client).await?;
             if compose::enlist(engine, &container, name).await? {
                 return Ok(response::done());
             }
@@ -295,12 +307,12 @@ async fn call_live(
             uploads::forward(site, engine, container.id(), request).await
         }
         "" if !request.query.is_true("link") => {
-            let step = api.commands.step(container.labels(), is_compose).await?;
+            let step = api.commands.step(container.labels(), client).await?;
             let is_aside = async || match &step {
                 Some(step) => step.set_aside(engine, &container).await,
                 None => false,
             };
-            if compose::prepare_end(api, live, &End::Removal { is_forced }).await?
+            if compose::prepare_end(api, live, &End::Removal { is_forced }, client).await?
                 && !is_aside().await
             {
                 let options = RemovalOptions {

@@ -10,7 +10,8 @@ use crate::model::OriginalRequest;
 use crate::transport::Engine;
 
 /// The labels that only repeat the request, or that only nodes need.
-const HIDDEN_LABELS: [&str; 7] = [
+const HIDDEN_LABELS: [&str; 8] = [
+    labels::REPLICA,
     labels::SIDECARS,
     labels::FORMER_IDS,
     labels::REQUEST,

@@ -12,7 +12,7 @@ use crate::decisions::global::copies_on;
 use crate::docker::Container;
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Removal, split_temporary};
+use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Removal};
 use crate::transport::{ClusterLock, Engine, Lease, Node, RemovalOptions, Verb, peer_requests};
 
 peer_requests! {
@@ -72,7 +72,9 @@ pub(crate) async fn end_copies(
     with_volumes: bool,
 ) -> Result<Option<Lease>> {
     let is_successor = |known: &ContainerSummary| {
-        split_temporary(&known.name).is_some_and(|(id, _)| original.id().starts_with(id))
+        known
+            .predecessor()
+            .is_some_and(|id| original.id().starts_with(id))
     };
     let is_refused = original.is_running() && matches!(end, End::Removal { is_forced: false });
     if !is_original(original)

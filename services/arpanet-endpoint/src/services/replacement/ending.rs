@@ -55,6 +55,8 @@ pub(crate) async fn prepare(inspected: Inspected<'_>, end: &End) -> Result<bool>
     // After a partition, a client can choose between two containers with the name.
     let is_duplicate = |other: &Member| exists && [other.place, place] == [Place::Current; 2];
     others.retain(|other| other.id != id && other.replica == replica && !is_duplicate(other));
+    // The client that has created a successor can still be at work. Without it, the successor is removed after a minute.
+    others.retain(|other| other.place != Place::Temporary || matches!(end, End::Removal { .. }));
     // A successor that ends would cause a rollback, so the container itself stops last, and the others lose that role first.
     for other in &others {
         if other.place == Place::Next

@@ -2,6 +2,7 @@
 //!
 //! Faults also interrupt deploys and moves. After each step, the [`checks`] compare `status` with the engines, and the [`ledger`]
 //! reads all acknowledged writes by each way to their service. A *calm* run has no command that ends a container.
+//! Other clients send [`reads`] during each deploy.
 
 #![allow(clippy::print_stdout, reason = "the steps explain a failure")]
 
@@ -10,6 +11,7 @@ mod commands;
 mod faults;
 mod ledger;
 mod operations;
+mod reads;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

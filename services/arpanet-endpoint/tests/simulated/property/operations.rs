@@ -9,6 +9,7 @@ use rand::seq::IndexedRandom;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
+use super::reads::with_reads;
 use super::{Run, service_of};
 use crate::cluster::wait;
 use crate::prunes::with_prunes;
@@ -47,6 +48,13 @@ impl Run {
                 .count()
                 == 3;
         let (docker, services) = (self.cluster.docker(entry), [service]);
+        docker.begin_compose_run();
+        let up = with_reads(
+            &self.cluster,
+            entry,
+            limit.as_millis() as u64,
+            docker.up(&services),
+        );
         let prune_time = Duration::from_millis(self.random.random_range(0..14_000));
         let prune = async {
             if prune_time < limit {
@@ -54,7 +62,7 @@ impl Run {
                 self.prune_engines().await;
             }
         };
-        let (outcome, ()) = tokio::join!(timeout(limit, docker.up(&services)), prune);
+        let (outcome, ()) = tokio::join!(timeout(limit, up), prune);
         println!("deploy that {kind} on {entry}: {outcome:?} after {limit:?}");
         assert!(
             !is_settled || serving(self) >= 3,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use arpanet_core::NodeAddr;
 use tokio::time::Instant;
 
+use crate::api::compose::Client;
 use crate::docker::labels::Dependency;
 use crate::docker::{Container, Labels, Settings, Status, labels};
 use crate::error::Error;
@@ -147,6 +148,8 @@ pub(super) struct Journal {
     /// The number of the client's requests that are under way, and of its hooks that run.
     pub(super) activities: usize,
     pub(super) last_activity: Instant,
+    /// The runs of Compose that have taken a step. Only their reads show how the command proceeds.
+    runs: BTreeSet<Client>,
     /// The connections that Compose has used. It keeps at least one open until it ends, unless a proxy closes them.
     connections: Vec<ClientConnection>,
     pub(super) is_watched: bool,
@@ -174,11 +177,26 @@ impl Journal {
             needs_undo: false,
             activities: 0,
             last_activity: Instant::now(),
+            runs: BTreeSet::new(),
             connections: Vec::new(),
             is_watched: false,
             is_superseded: false,
             is_over: false,
         }
+    }
+
+    pub(super) fn note_step(&mut self, client: Client) {
+        self.runs.extend(client.is_compose().then_some(client));
+    }
+
+    /// Whether a client is a run of Compose that has taken a step of the command.
+    pub(super) fn has_run(&self, client: Client) -> bool {
+        self.runs.contains(&client)
+    }
+
+    /// Whether a client gets the command's failure. Other programs than Compose look alike, so only the first one does.
+    pub(super) fn shares_failure(&self, client: Client) -> bool {
+        self.has_run(client) || (client == Client::Other && !self.is_reported && self.has_client())
     }
 
     pub(super) fn note_connection(&mut self, connection: &ClientConnection) {

@@ -15,12 +15,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use hyper::header::USER_AGENT;
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::journal::{Created, Journal, Part, QUIET_TIME, Stopped};
+use super::Client;
 use crate::decisions::overlap::requested_order;
 use crate::docker::{Container, Labels, Status, labels};
 use crate::error::{Error, Result};
@@ -28,17 +29,11 @@ use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Capability, Generation, Order, Place};
 use crate::services::aside::{self, SetAside};
 use crate::services::creation;
-use crate::transport::{ClientConnection, Engine, Filters, Request};
+use crate::transport::{ClientConnection, Engine, Filters};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the response with an error waits for the undo.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Whether Compose has sent a request. Other clients inspect containers at any time.
-pub(in crate::api) fn is_from_compose(request: &Request) -> bool {
-    let agent = request.headers.get(USER_AGENT);
-    agent.is_some_and(|agent| agent.as_bytes().starts_with(b"compose/"))
-}
 
 /// Returns the project that the filters of a list or a stream select as a whole.
 pub(in crate::api) fn project_of(filters: &Filters) -> Option<&str> {
@@ -84,7 +79,8 @@ impl Command {
 
     /// # Errors
     /// The failure of the command, if the step has had to wait for the undo of that.
-    async fn begin_step(self: &Arc<Self>) -> Result<Step> {
+    async fn begin_step(self: &Arc<Self>, client: Client) -> Result<Step> {
+        self.journal.lock().note_step(client);
         let (activity, _turn) = (
             self.begin_activity(),
             Arc::clone(&self.turn).read_owned().await,
@@ -156,8 +152,8 @@ impl Command {
         first.unwrap_or_else(|| error.clone())
     }
 
-    /// Ends the command now if its result is known, or will be after [`QUIET_TIME`].
-    async fn settle(self: &Arc<Self>) {
+    /// Waits for the undo of the command if it has failed, or will have after [`QUIET_TIME`].
+    async fn wait_for_undo(self: &Arc<Self>) {
         let since = self.journal.lock().last_activity;
         let is_undecided = |journal: &Journal| {
             !journal.unmet.is_empty()
@@ -172,6 +168,13 @@ impl Command {
         if self.journal.lock().needs_undo {
             undo::undo(self).await;
         }
+        // The watcher of the command can be in the middle of the undo.
+        drop(self.turn.read().await);
+    }
+
+    /// Ends the command now if its result is known, or will be after [`QUIET_TIME`].
+    async fn settle(self: &Arc<Self>) {
+        self.wait_for_undo().await;
         let has_ended = {
             let journal = self.journal.lock();
             match journal.failure {
@@ -334,8 +337,8 @@ pub(crate) struct Commands {
     inventories: Arc<Inventories>,
     by_project: Mutex<BTreeMap<String, Arc<Command>>>,
     beginning: Mutex<()>,
-    /// The project of each stream of events that Compose has open, as for `logs --follow`. It then inspects containers at any time.
-    followers: Mutex<Vec<Weak<String>>>,
+    /// The project and the client of each open stream of events, as for an attached `up`. That client inspects containers at any time.
+    followers: Mutex<Vec<Weak<(String, Client)>>>,
 }
 
 impl Commands {
@@ -357,12 +360,12 @@ impl Commands {
         all.clone()
     }
 
-    /// Returns the command to which a request for a container with these labels belongs. Only Compose belongs to one that has failed.
-    fn find(&self, all_labels: Labels<'_>, is_compose: bool) -> Option<Arc<Command>> {
+    /// Returns the command to which a request for a container with these labels belongs. Only its own client belongs to one that has failed.
+    fn find(&self, all_labels: Labels<'_>, client: Client) -> Option<Arc<Command>> {
         let command = self.all().remove(all_labels.get(labels::PROJECT))?;
         let journal = command.journal.lock();
-        let applies = !journal.is_superseded
-            && (journal.failure.is_none() || is_compose || !journal.is_reported);
+        let applies =
+            !journal.is_superseded && (journal.failure.is_none() || journal.shares_failure(client));
         drop(journal);
         applies.then_some(command)
     }
@@ -396,7 +399,7 @@ impl Commands {
     pub(in crate::api) async fn begin_or_continue(
         &self,
         all_labels: Labels<'_>,
-        is_compose: bool,
+        client: Client,
     ) -> Result<Option<Step>> {
         let project = all_labels.get(labels::PROJECT);
         if project.is_empty() || !all_labels.is_set(labels::CONFIG_HASH) || all_labels.is_command()
@@ -406,32 +409,32 @@ impl Commands {
         let continues = |command: &Arc<Command>| {
             let journal = command.journal.lock();
             !journal.is_past_creations()
-                || (journal.failure.is_some() && is_compose && journal.has_client())
+                || (journal.failure.is_some() && journal.has_run(client) && journal.has_client())
         };
         // Concurrent requests of one client must get the same command.
         let command = {
             let _lock = self.beginning.lock();
-            self.find(all_labels, is_compose)
+            self.find(all_labels, client)
                 .filter(continues)
                 .unwrap_or_else(|| self.begin(project))
         };
-        command.begin_step().await.map(Some)
+        command.begin_step(client).await.map(Some)
     }
 
     /// Same as [`begin_or_continue`](Self::begin_or_continue), for a step that begins no command.
     pub(in crate::api) async fn step(
         &self,
         all_labels: Labels<'_>,
-        is_compose: bool,
+        client: Client,
     ) -> Result<Option<Step>> {
         let is_current = |command: &Arc<Command>| {
             let journal = command.journal.lock();
             journal.has_client()
                 && !all_labels.is_command()
-                && (journal.failure.is_none() || is_compose)
+                && (journal.failure.is_none() || journal.has_run(client))
         };
-        match self.find(all_labels, is_compose).filter(is_current) {
-            Some(command) => command.begin_step().await.map(Some),
+        match self.find(all_labels, client).filter(is_current) {
+            Some(command) => command.begin_step(client).await.map(Some),
             None => Ok(None),
         }
     }
@@ -443,16 +446,27 @@ impl Commands {
         })
     }
 
+    /// Same as [`with_container`](Self::with_container), if the client is the command's own run of Compose.
+    fn of_run(&self, reference: &str, client: Client) -> Option<Arc<Command>> {
+        let command = self.with_container(reference);
+        command.filter(|command| command.journal.lock().has_run(client))
+    }
+
     /// Notes the connection on which Compose sends a request for a container.
-    pub(in crate::api) fn note_connection(&self, reference: &str, connection: &ClientConnection) {
-        if let Some(command) = self.with_container(reference) {
+    pub(in crate::api) fn note_connection(
+        &self,
+        reference: &str,
+        client: Client,
+        connection: &ClientConnection,
+    ) {
+        if let Some(command) = self.of_run(reference, client) {
             command.journal.lock().note_connection(connection);
         }
     }
 
     /// Fails if the command with a container has failed. Compose would otherwise only learn that the undo has removed that.
-    pub(in crate::api) async fn check(&self, reference: &str) -> Result<()> {
-        let command = self.with_container(reference);
+    pub(in crate::api) async fn check(&self, reference: &str, client: Client) -> Result<()> {
+        let command = self.of_run(reference, client);
         let failure = command
             .as_ref()
             .and_then(|own| own.journal.lock().failure.clone());
@@ -465,15 +479,19 @@ impl Commands {
     /// Same as [`check`](Self::check), after the end of the detached deploys of a container's service.
     ///
     /// Compose can see a successor fail before its rollback has ended. It would then report only that, without the cause and the log.
-    pub(in crate::api) async fn check_after_deploy(&self, reference: &str) -> Result<()> {
+    pub(in crate::api) async fn check_after_deploy(
+        &self,
+        reference: &str,
+        client: Client,
+    ) -> Result<()> {
         let is_deployed = |command: &Arc<Command>| command.journal.lock().is_detached(reference);
-        if let Some(command) = self.with_container(reference).filter(is_deployed) {
+        if let Some(command) = self.of_run(reference, client).filter(is_deployed) {
             let (_activity, deadline) = (command.begin_activity(), Instant::now() + UNDO_TIMEOUT);
             while is_deployed(&command) && Instant::now() < deadline {
                 sleep(POLL_INTERVAL).await;
             }
         }
-        self.check(reference).await
+        self.check(reference, client).await
     }
 
     /// Undoes the command with a container after a request for that has failed. Returns the error for the client.
@@ -481,11 +499,11 @@ impl Commands {
         &self,
         reference: &str,
         error: Error,
-        is_compose: bool,
+        client: Client,
     ) -> Error {
         let is_affected = |command: &Arc<Command>| {
             let journal = command.journal.lock();
-            journal.has_client() && (is_compose || !journal.is_reported)
+            journal.has_client() && journal.shares_failure(client)
         };
         match self.with_container(reference).filter(is_affected) {
             Some(command) => command.fail(&error).await,
@@ -498,27 +516,33 @@ impl Commands {
         &self,
         all_labels: Labels<'_>,
         error: Error,
+        client: Client,
     ) -> Error {
         let is_affected = |command: &Arc<Command>| {
             command.journal.lock().has_client() && !all_labels.is_one_off()
         };
-        match self.find(all_labels, false).filter(is_affected) {
+        match self.find(all_labels, client).filter(is_affected) {
             Some(command) => command.fail(&error).await,
             None => error,
         }
     }
 
     /// Notes an inspection, as Compose gets it.
-    pub(in crate::api) fn note_inspection(&self, shown: &Container, connection: &ClientConnection) {
-        let project = shown.labels().get(labels::PROJECT);
-        let is_followed =
-            (self.followers.lock().iter().filter_map(Weak::upgrade)).any(|other| *other == project);
+    pub(in crate::api) fn note_inspection(
+        &self,
+        shown: &Container,
+        client: Client,
+        connection: &ClientConnection,
+    ) {
+        let follower = (shown.labels().get(labels::PROJECT).to_owned(), client);
+        let is_followed = (self.followers.lock().iter().filter_map(Weak::upgrade))
+            .any(|other| *other == follower);
         if let Some(command) = self
-            .find(shown.labels(), true)
+            .find(shown.labels(), client)
             .filter(|_| !shown.labels().is_command())
         {
             let mut journal = command.journal.lock();
-            if journal.has_client() && journal.failure.is_none() {
+            if journal.has_run(client) && journal.has_client() && journal.failure.is_none() {
                 // `Commands::note_connection` misses a dependency that this command has not changed.
                 journal.note_connection(connection);
                 journal.note_inspection(&self.inventories.site.nodes(), shown, !is_followed);
@@ -527,18 +551,28 @@ impl Commands {
     }
 
     /// Notes a stream of a project's events, which lasts as long as the result.
-    pub(in crate::api) fn note_follower(&self, project: &str) -> Arc<String> {
-        let (mut followers, stream) = (self.followers.lock(), Arc::new(project.to_owned()));
+    pub(in crate::api) fn note_follower(
+        &self,
+        project: &str,
+        client: Client,
+    ) -> Arc<(String, Client)> {
+        let (mut followers, stream) = (
+            self.followers.lock(),
+            Arc::new((project.to_owned(), client)),
+        );
         followers.retain(|other| other.strong_count() > 0);
         followers.push(Arc::downgrade(&stream));
         stream
     }
 
     /// Notes a command in a container, which can be a `post_start` hook.
-    pub(in crate::api) fn note_exec(&self, container: &Container, id: &str) {
-        if let Some(command) = self.find(container.labels(), true) {
+    pub(in crate::api) fn note_exec(&self, container: &Container, client: Client, id: &str) {
+        if let Some(command) = self.find(container.labels(), client) {
             let mut journal = command.journal.lock();
-            if journal.has_client() && journal.requested.contains(container.key()) {
+            if journal.has_run(client)
+                && journal.has_client()
+                && journal.requested.contains(container.key())
+            {
                 journal.hooks.insert(id.to_owned());
             }
         }
@@ -563,16 +597,31 @@ impl Commands {
         }
     }
 
-    /// Lets the commands of a project, or of all, end before a client looks at their result.
-    pub(in crate::api) async fn settle(&self, project: Option<&str>) {
-        for (name, command) in self.all() {
-            if project.is_none_or(|project| project == name) {
-                let settled = self.inventories.site.complete(async move {
-                    command.settle().await;
-                    Ok(())
-                });
-                let _ = timeout(UNDO_TIMEOUT, settled).await;
+    /// Lets all commands end whose result is known, so that their containers no longer hold images and volumes.
+    pub(in crate::api) async fn settle_all(&self) {
+        for command in self.all().into_values() {
+            self.wait(async move { command.settle().await }).await;
+        }
+    }
+
+    /// Waits until a list of a project shows the result of its command. Only the command's own client ends that.
+    pub(in crate::api) async fn prepare_list(&self, project: &str, client: Client) {
+        let Some(command) = self.all().remove(project) else {
+            return;
+        };
+        let is_own = command.journal.lock().has_run(client);
+        match is_own {
+            true => self.wait(async move { command.settle().await }).await,
+            false => {
+                self.wait(async move { command.wait_for_undo().await })
+                    .await
             }
         }
+    }
+
+    /// Runs a task to its end, and waits for at most [`UNDO_TIMEOUT`].
+    async fn wait(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let task = self.inventories.site.complete(task.map(Ok));
+        let _ = timeout(UNDO_TIMEOUT, task).await;
     }
 }

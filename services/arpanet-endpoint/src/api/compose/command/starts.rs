@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::journal::{Created, Journal, Part, Progress};
 use super::{Command, Commands, POLL_INTERVAL};
+use crate::api::compose::Client;
 use crate::docker::{Container, labels};
 use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
@@ -32,14 +33,14 @@ pub(in crate::api) async fn start(
     engine: &Engine,
     container: &Container,
     parameters: &Parameters,
-    is_compose: bool,
+    client: Client,
 ) -> Result<Change> {
     let (inventories, all_labels) = (&commands.inventories, container.labels());
     let live = Inspected::new(inventories, engine, container);
     let former = addresses::for_first_start(container);
     let is_deploy = container.place() == Place::Next || global::is_original(container);
     let command = match commands
-        .find(all_labels, is_compose)
+        .find(all_labels, client)
         .filter(|_| !all_labels.is_one_off())
     {
         Some(command) => command,
@@ -47,7 +48,7 @@ pub(in crate::api) async fn start(
         None => return live.start(&former, parameters).await,
     };
     let _activity = command.begin_activity();
-    let step = command.begin_step().await?;
+    let step = command.begin_step(client).await?;
     if all_labels.is_set(labels::HOOK) {
         let started = live.start(&former, parameters).await;
         if started.is_ok() {

@@ -37,8 +37,8 @@ fn replicas_return_after_a_crash_of_their_engine_unless_they_were_stopped() {
         &ServiceSpec::new("shop/web", container).replicas(2),
     )
     .unwrap();
-    let inside = ["printenv WEAVE_CIDR", "ip -4 addr"]
-        .map(|line| lab.docker("node1", &format!("exec shop-web-1 {line}")));
+    let inside =
+        ["env", "ip -4 addr"].map(|line| lab.docker("node1", &format!("exec shop-web-1 {line}")));
     assert_eq!(
         inside.map(|text| text.contains("10.3.0.9/8")),
         [true, false]

@@ -38,11 +38,16 @@ pub(super) fn begin(
                 .await;
         }
         let network = provisions::hold_network(&services.site, &template).await?;
-        let created = provisions::create(&services, &template, creation).await?;
-        let _ = created.engine.announce(&[created.container.id()]).await;
-        drop(network);
-        let result = run(&services, &created, &events).await;
-        remove(&services, &created).await;
+        let create_and_run = async {
+            let created = provisions::create(&services, &template, creation).await?;
+            let _ = created.engine.announce(&[created.container.id()]).await;
+            drop(network);
+            let result = run(&services, &created, &events).await;
+            remove(&services, &created).await;
+            result
+        };
+        let result = create_and_run.await;
+        provisions::release_network(&services, &template.project).await;
         result
     }))
 }

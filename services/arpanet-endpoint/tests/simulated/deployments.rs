@@ -569,6 +569,10 @@ async fn the_network_of_a_project_ends_with_its_last_container() {
     let has_network = || cluster.node(0).engine_network("blog_default").is_some();
     cluster.apply(0, &blog("crashing")).await.unwrap_err();
     assert!(!has_network());
+    let command = CommandRequest::new(&blog("healthy"), ["migrate"]);
+    let operation = cluster.api(0).run(&command).await.unwrap();
+    operation.finished().await.unwrap();
+    assert!(!has_network());
     cluster.apply(0, &blog("healthy")).await.unwrap();
     assert!(has_network());
     cluster

@@ -1,5 +1,8 @@
 # `just ci` runs the lints for Rust and the quick level of the tests.
 
+# Runs lab tests. The other targets make cargo build the programs that they use.
+lab := "cargo test --workspace --test lab --test program --test examples"
+
 ci: fmt clippy doc test
 
 fmt:
@@ -28,7 +31,7 @@ test-live:
 test-first-release:
     ARPANET_CONSUL=$(.ci/consul) ARPANET_ROOTFS=$(.ci/rootfs) \
         ARPANET_FIRST_RELEASE=$(.ci/previous-release 0975601) \
-        cargo test -p arpanet-cli --test lab first_release -- --ignored
+        {{lab}} first_release -- --ignored
 
 # Guards the names and state files of a release, and makes it the previous one. Needs root, Docker and curl.
 add-release COMMIT:
@@ -82,14 +85,14 @@ ui-picture:
 
 # Starts and stops 200 containers, agents and engines at random for five minutes, then compares their state. Needs root and Docker.
 churn SEED="1":
-    ARPANET_LIVE=root,docker ARPANET_CHURN={{SEED}} cargo test -p arpanet-cli --test lab churn -- --ignored --nocapture
+    ARPANET_LIVE=root,docker ARPANET_CHURN={{SEED}} {{lab}} churn -- --ignored --nocapture
 
 # Runs docker-py's integration tests on an engine, through the overlay API and through the cluster endpoint. Needs root, Docker, pip, python3-docker, python3-paramiko and python3-pytest-timeout.
 docker-py:
     pip download --quiet --no-deps --no-binary docker --dest target/docker-py docker==5.0.3
     tar -xzf target/docker-py/docker-5.0.3.tar.gz -C target/docker-py
     ARPANET_LIVE=root,docker ARPANET_DOCKER=$(.ci/docker) ARPANET_DOCKER_PY=$PWD/target/docker-py/docker-5.0.3 \
-        cargo test -p arpanet-cli --test lab docker_py -- --ignored --nocapture --test-threads 1
+        {{lab}} docker_py -- --ignored --nocapture --test-threads 1
 
 # Compares arpanet2 with other products, and updates docs/performance.md and the chart. Needs root and an otherwise idle machine.
 bench *ARGS:
@@ -140,11 +143,11 @@ chaos SEED="1":
 
 # Causes failures on four simulated hosts with real agents, for some minutes. Needs root and an otherwise idle machine.
 chaos-lab SEED="1" STEPS="120":
-    ARPANET_LIVE=root ARPANET_CHAOS_LAB={{SEED}}:{{STEPS}} cargo test -p arpanet-cli --test lab chaos::hosts_recover_within -- --ignored --nocapture
+    ARPANET_LIVE=root ARPANET_CHAOS_LAB={{SEED}}:{{STEPS}} {{lab}} chaos::hosts_recover_within -- --ignored --nocapture
 
 # The same with a Docker engine on each host, which is killed, too. Needs root and Docker.
 chaos-engines SEED="1" STEPS="48":
-    ARPANET_LIVE=root,docker ARPANET_CHAOS_LAB={{SEED}}:{{STEPS}} cargo test -p arpanet-cli --test lab chaos::engines -- --nocapture
+    ARPANET_LIVE=root,docker ARPANET_CHAOS_LAB={{SEED}}:{{STEPS}} {{lab}} chaos::engines -- --nocapture
 
 # Starts a container on each of 1,000 simulated nodes with the real cluster logic.
 simulate-1000:
@@ -152,7 +155,7 @@ simulate-1000:
 
 # Runs 30 simulated hosts with real agents. Needs root.
 lab-30:
-    ARPANET_LIVE=root cargo test -p arpanet-cli --test lab thirty_hosts -- --ignored --nocapture
+    ARPANET_LIVE=root {{lab}} thirty_hosts -- --ignored --nocapture
 
 # Simulates clusters of up to 5,000 nodes, measures DNS with a large catalog, and counts the costs of the endpoint. Needs 13 GB of memory.
 bench-scale:

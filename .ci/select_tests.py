@@ -35,11 +35,11 @@ class Selection:
 
 
 def own_tests(path: str) -> str | None:
-    if found := re.match(r"arpanet-cli/tests/lab/(\w+)", path):
-        return f"(package(arpanet-cli) & test(/^{found[1]}::/))"
+    if found := re.match(r"testing/arpanet-e2e/tests/lab/(\w+)", path):
+        return f"(package(arpanet-e2e) & test(/^{found[1]}::/))"
     # nextest rejects the name of a crate that the change has removed.
     for crate in Path(path).parents[:-1]:
-        if crate.name not in ["arpanet-cli", "fuzz"] and (crate / "Cargo.toml").exists():
+        if crate.name != "fuzz" and (crate / "Cargo.toml").exists():
             return f"package({crate.name})"
     return None
 

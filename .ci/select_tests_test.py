@@ -41,7 +41,7 @@ class SelectTests(unittest.TestCase):
     def test_the_quick_tests_exist(self):
         for line in Path(".ci/quick-tests.txt").read_text().splitlines():
             if line and not line.startswith("#"):
-                module = Path("arpanet-cli/tests/lab", line.split("::")[0])
+                module = Path("testing/arpanet-e2e/tests/lab", line.split("::")[0])
                 files = [*module.parent.glob(f"{module.name}.rs"), *module.rglob("*.rs")]
                 name = re.sub(r"::with_\w+$", "", line).split("::")[-1]
                 self.assertTrue(any(f"fn {name}(" in it.read_text() for it in files), line)
@@ -75,8 +75,8 @@ class SelectTests(unittest.TestCase):
         self.assertEqual(selection.own_tests, {"package(arpanet-ui)"})
 
     def test_a_module_of_the_lab_selects_itself(self):
-        selection = select(["arpanet-cli/tests/lab/systemd/machine.rs"], 0)
-        own = "(package(arpanet-cli) & test(/^systemd::/))"
+        selection = select(["testing/arpanet-e2e/tests/lab/systemd/machine.rs"], 0)
+        own = "(package(arpanet-e2e) & test(/^systemd::/))"
         self.assertEqual(to_filter(selection), f"({own}) - ({FULL_ONLY})")
 
     def test_each_part_of_deploys_selects_their_tests_in_every_commit(self):
@@ -98,7 +98,7 @@ class SelectTests(unittest.TestCase):
 
     def test_the_deploy_tests_belong_to_their_group(self):
         for module in ["deploys", "relocation", "volumes"]:
-            self.assertTrue(Path(f"arpanet-cli/tests/lab/endpoint_clients/{module}.rs").exists())
+            self.assertTrue(Path(f"testing/arpanet-e2e/tests/lab/endpoint_clients/{module}.rs").exists())
             name = f"endpoint_clients::{module}::test__needs_docker_current_docker_clients"
             group = next(group for group, tests in GROUPS.items() if matches(tests, name))
             self.assertEqual(group, "deploys")
@@ -118,7 +118,7 @@ class SelectTests(unittest.TestCase):
         self.assertTrue(to_filter(select_since("")).endswith(f") - ({FULL_ONLY})"))
 
     def test_an_unknown_path_or_base_selects_all(self):
-        for path in ["Cargo.lock", "new/file.rs", "arpanet-cli/tests/lab/test_lab.rs"]:
+        for path in ["Cargo.lock", "new/file.rs", "testing/arpanet-e2e/tests/lab/test_lab/mod.rs"]:
             self.assertEqual(list(select([path], 0).groups), list(GROUPS), path)
         for base in ["", "0" * 40, "--all"]:
             self.assertEqual(list(select_since(base).groups), list(GROUPS), base)

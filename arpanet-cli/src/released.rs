@@ -1,6 +1,6 @@
 //! Tests that the commands, flags, settings, labels and API fields of all releases still exist. Additions pass.
 //!
-//! `just add-release` extends the lists in `tests/released`. `tests/lab/released.rs` checks the routes and the JSON keys.
+//! `just add-release` extends the lists in `fixtures/released`. `released.rs` of `arpanet-e2e` checks the routes and the JSON keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,7 +59,7 @@ fn commands_and_flags_exist() {
     let (mut command, mut lines) = (crate::help::command(), BTreeSet::new());
     command.build();
     describe(&command, "arpanet2", &mut lines);
-    let list = include_str!("../tests/released/commands.txt");
+    let list = include_str!("../../fixtures/released/commands.txt");
     assert_all_exist(list, |line| lines.contains(line));
 }
 
@@ -71,7 +71,10 @@ fn settings_are_accepted() {
         HostConfig::load(Some(file.path())).is_ok()
     };
     assert!(!is_accepted("unknown = 1"));
-    assert_all_exist(include_str!("../tests/released/settings.txt"), is_accepted);
+    assert_all_exist(
+        include_str!("../../fixtures/released/settings.txt"),
+        is_accepted,
+    );
 }
 
 #[test]
@@ -82,7 +85,7 @@ fn labels_are_known() {
         !problems.any(|problem| problem.contains("unknown label"))
     };
     assert!(!is_known("arpanet.unknown"));
-    assert_all_exist(include_str!("../tests/released/labels.txt"), is_known);
+    assert_all_exist(include_str!("../../fixtures/released/labels.txt"), is_known);
 }
 
 /// A test of `arpanet-node` compares the OpenAPI document with the routes and their types.
@@ -101,7 +104,7 @@ fn api_fields_are_documented() {
         schema["properties"].get(name).is_some() || values.any(|value| value == name)
     };
     assert!(!is_documented("Check: unknown") && !is_documented("GET /v1/why: unknown"));
-    let list = include_str!("../tests/released/api-fields.txt");
+    let list = include_str!("../../fixtures/released/api-fields.txt");
     assert_all_exist(list, is_documented);
 }
 

@@ -10,7 +10,6 @@ use arpanet_docker::{DockerConfig, DockerRuntime};
 use arpanet_lab::{DockerVariant, IMAGE};
 use arpanet_test_support::registry::TestRegistry;
 use arpanet_testkit::conformance::{self, RuntimeHarness};
-use arpanet_testkit::prerequisites::current_docker;
 use async_trait::async_trait;
 
 use crate::engines::{EngineFixture, shell};
@@ -83,8 +82,7 @@ async fn run_conformance_suite(fixture: &EngineFixture) {
 #[arpanet_live::needs(docker, current-docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn current_docker_with_the_containerd_image_store_passes_the_conformance_suite() {
-    let variant = DockerVariant::new(current_docker()).with_containerd_image_store();
-    run_conformance_suite(&EngineFixture::start_variant(variant).await).await;
+    run_conformance_suite(&EngineFixture::start().await).await;
 }
 
 #[arpanet_live::needs(docker)]

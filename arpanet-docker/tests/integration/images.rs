@@ -9,7 +9,8 @@ use std::time::Duration;
 use arpanet_core::addr::PluginBlock;
 use arpanet_core::runtime::{Container, Runtime};
 use arpanet_docker::DockerRuntime;
-use arpanet_lab::{IMAGE, StopMode};
+use arpanet_lab::{DockerVariant, IMAGE};
+use arpanet_testkit::prerequisites::current_docker;
 
 use crate::engines::{EngineFixture, shell};
 
@@ -69,8 +70,8 @@ async fn check_image_settings_are_ignored(fixture: &EngineFixture) {
 
 #[arpanet_live::needs(docker)]
 #[tokio::test(flavor = "multi_thread")]
-async fn docker_ignores_settings_of_images() {
-    let fixture = EngineFixture::start().await;
+async fn classic_store_ignores_settings_of_images() {
+    let fixture = EngineFixture::start_variant(DockerVariant::new(current_docker())).await;
     check_image_settings_are_ignored(&fixture).await;
 
     // If the image is gone, the settings of the creator cannot be distinguished from those of the image.
@@ -91,20 +92,9 @@ async fn docker_ignores_settings_of_images() {
 #[arpanet_live::needs(docker, current-docker)]
 #[tokio::test(flavor = "multi_thread")]
 async fn containerd_store_ignores_settings_of_images() {
-    let mut fixture = EngineFixture::start().await;
-    fixture.docker("save -o /run/image.tar $IMAGE");
-    fixture.engine.stop(StopMode::Graceful).await.unwrap();
-    let configure = r#"mount -t tmpfs tmpfs /etc/docker && echo '{"features": {"containerd-snapshotter": true}}' > /etc/docker/daemon.json"#;
-    let configured = fixture
-        .engine
-        .command("sh")
-        .args(["-c", configure])
-        .status();
-    assert!(configured.unwrap().success());
-    fixture.engine.start_again().await.unwrap();
+    let fixture = EngineFixture::start().await;
     let store = fixture.docker("info -f {{.DriverStatus}}");
     assert!(store.contains("io.containerd.snapshotter"), "{store}");
-    fixture.docker("load -i /run/image.tar");
     check_image_settings_are_ignored(&fixture).await;
 }
 

@@ -1,14 +1,11 @@
 #![doc = include_str!("../README.md")]
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 
-pub mod conformance;
-pub mod corpus;
 #[cfg(feature = "deployments")]
 #[doc(hidden)]
 pub mod engine;
-pub mod prerequisites;
-pub mod random_tests;
 pub mod simulation;
+
 #[doc(hidden)]
-pub mod state_fixtures;
-pub mod waiting;
+pub use arpanet_testkit_base::state_fixtures;
+#[doc(inline)]
+pub use arpanet_testkit_base::{conformance, corpus, prerequisites, random_tests, waiting};

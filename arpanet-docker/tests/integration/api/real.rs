@@ -5,11 +5,10 @@ use std::process::{Command, Output, Stdio};
 
 use arpanet_docker::{ContainerDns, DockerApi, DockerApiConfig, DockerConfig};
 use arpanet_lab::{DockerVariant, Engine, IMAGE, StopMode};
-use arpanet_testkit::prerequisites::current_docker;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::engines::arguments;
+use crate::engines::{arguments, default_variant};
 
 const DOCKER: &str = "/usr/bin/docker";
 
@@ -20,7 +19,7 @@ struct RealEngineFixture {
 
 impl RealEngineFixture {
     async fn new() -> Self {
-        Self::with_variant(DockerVariant::new(current_docker())).await
+        Self::with_variant(default_variant()).await
     }
 
     async fn with_variant(variant: DockerVariant) -> Self {

@@ -7,10 +7,17 @@ use arpanet_docker::{DockerConfig, DockerRuntime};
 use arpanet_lab::{DockerVariant, Engine, IMAGE};
 use arpanet_testkit::prerequisites;
 
-/// Starts the Docker engine of `ARPANET_DOCKER`, or else the installed one.
+/// Returns the Docker engine of `ARPANET_DOCKER` with the containerd image store, or else the installed one.
+pub(crate) fn default_variant() -> DockerVariant {
+    match prerequisites::current_docker() {
+        None => DockerVariant::default(),
+        current => DockerVariant::new(current).with_containerd_image_store(),
+    }
+}
+
+/// Starts the [default](default_variant) engine.
 pub(crate) async fn start_docker() -> Engine {
-    let variant = DockerVariant::new(prerequisites::current_docker());
-    Engine::start_variant(variant).await.unwrap()
+    Engine::start_variant(default_variant()).await.unwrap()
 }
 
 /// Splits a command line as a shell does. `$IMAGE` stands for the image of the lab.
@@ -44,7 +51,7 @@ pub(crate) struct EngineFixture {
 impl EngineFixture {
     /// Starts Docker.
     pub(crate) async fn start() -> Self {
-        Self::start_variant(DockerVariant::new(prerequisites::current_docker())).await
+        Self::start_variant(default_variant()).await
     }
 
     /// Starts a variant of Docker.

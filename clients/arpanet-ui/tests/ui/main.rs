@@ -1,4 +1,4 @@
-//! The server and the page, with a simulated agent. `arpanet-cli/tests/lab/ui` has the tests with real clusters.
+//! The server and the page, with a simulated agent. `testing/arpanet-e2e/tests/lab/ui` has the tests with real clusters.
 
 #![allow(clippy::unwrap_used)]
 

@@ -8,12 +8,12 @@ use std::time::Duration;
 use arpanet_core::admission::Membership;
 use arpanet_core::overlay::{NetNamespace, Overlay};
 use arpanet_netlink::Namespace;
-use arpanet_testkit::conformance::{OverlayHarness, PingResult, PingSource};
+use arpanet_testkit_base::conformance::{OverlayHarness, PingResult, PingSource};
 use async_trait::async_trait;
 
 use super::{ProbeResult, TEST_TIMEOUT, TestBackend, TestContainer, TestHost, probe};
 
-/// Hosts on a switch, for [`conformance::overlay`](arpanet_testkit::conformance::overlay).
+/// Hosts on a switch, for [`conformance::overlay`](arpanet_testkit_base::conformance::overlay).
 #[derive(Debug)]
 pub struct TestHarness<B: TestBackend> {
     memberships: Vec<Membership>,

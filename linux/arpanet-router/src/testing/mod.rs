@@ -24,7 +24,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use arpanet_netlink::Namespace;
-use arpanet_testkit::{prerequisites, waiting};
+use arpanet_testkit_base::{prerequisites, waiting};
 
 /// Time limit for everything that tests wait for.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);

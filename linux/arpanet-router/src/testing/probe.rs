@@ -101,9 +101,8 @@ pub fn tcp_connection(from: &Namespace, to: &Namespace, at: Ipv4Addr) -> (TcpStr
 
 /// Sends some megabytes and checks that they arrive unchanged.
 pub fn assert_transfers(from: &mut TcpStream, to: &mut TcpStream) {
-    let sent: Vec<u8> = (0..4 << 20)
-        .map(|position| (position % 251) as u8)
-        .collect();
+    // A loop over all bytes would take seconds in a virtual machine.
+    let sent = Vec::from_iter(0..251_u8).repeat((4 << 20) / 251);
     let mut received = vec![0; sent.len()];
     std::thread::scope(|scope| {
         scope.spawn(|| from.write_all(&sent).unwrap());

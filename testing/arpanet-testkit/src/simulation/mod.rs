@@ -29,42 +29,11 @@
 //! # }
 //! ```
 
-mod admission;
-mod calls;
-mod clusters;
-mod containers;
-mod discovery;
-mod discovery_process;
-mod election;
-mod faults;
-mod host_ref;
-mod images;
-mod key_value;
-mod keys;
-mod observe;
-mod overlay;
-mod packet_trace;
-mod prober;
-mod replication;
-mod router;
-mod runtime;
 #[cfg(feature = "deployments")]
 mod services;
-mod state;
-mod test_image;
-mod underlay;
-mod underlay_state;
-mod world;
 
-pub use self::admission::{MemoryAdmission, MemoryStore};
-pub use self::calls::MemoryCalls;
-pub use self::discovery::MemoryDiscovery;
-pub use self::host_ref::{HostRef, PacketSource};
-pub use self::key_value::MemoryKeyValue;
-pub use self::overlay::MemoryOverlay;
-pub use self::prober::{ContainerFault, MemoryProber};
-pub use self::runtime::MemoryRuntime;
+#[doc(inline)]
+pub use arpanet_testkit_base::simulation::*;
+
 #[cfg(feature = "deployments")]
 pub use self::services::SimulatedCluster;
-pub use self::test_image::TestImage;
-pub use self::world::{World, WorldHost};

@@ -1,0 +1,57 @@
+//! The commands and programs of docs/guides/use-the-api.md.
+
+use super::{REPOSITORY, python_programs, scenario, shell_blocks, spawn};
+use crate::test_lab::assert_contains;
+use crate::waiting::wait_for_text;
+
+const PAGE: &str = include_str!("../../../../../docs/guides/use-the-api.md");
+const EVENT_LOG: &str = "/run/events.log";
+
+#[arpanet_live::needs(docker, python)]
+#[test]
+fn curl_and_python_deploy_without_a_failed_request() {
+    let lab = scenario::start_cluster();
+    let directory = tempfile::tempdir().unwrap();
+    let setup = format!(
+        "set -e; cd {}; PATH={}:$PATH\n{}",
+        directory.path().display(),
+        python_programs().display(),
+        shell_blocks(PAGE, "setup")[0],
+    );
+    let run = |blocks: &[&str]| lab.shell("node1", &format!("{setup}{}", blocks.concat()));
+
+    let output = run(&shell_blocks(PAGE, "curl"));
+    let expected = [
+        "\"arpanet2-client-",
+        "\"zone\":\"a\"",
+        "\"name\":\"web1\"",
+        "\"result\":0",
+        "\"removed\":[\"blog-web-1\",\"blog-web-2\"]",
+    ];
+    assert_contains(&output, &expected);
+    assert_eq!(lab.docker("node2", "ps -aq"), "");
+
+    let misspelt = r#"agent --json '{"spec": {"replica": 2}}' http://agent/v1/deployments || true"#;
+    assert_contains(
+        &run(&[misspelt]),
+        &["the request is invalid: spec.replica: unknown field"],
+    );
+
+    run(&shell_blocks(PAGE, "generate"));
+    run(&[&format!("cp {REPOSITORY}/examples/python/*.py .")]);
+    assert_contains(&run(&["python nodes.py"]), &["node1", "node3"]);
+    spawn(
+        &lab,
+        "node1",
+        &format!("{setup}python events.py"),
+        EVENT_LOG,
+    );
+    scenario::run(&lab, &format!("{setup}python deploy.py"));
+    let events = || lab.run("node1", &format!("cat {EVENT_LOG}"));
+    wait_for_text("was removed on 0.2", events);
+
+    // The stream never ends.
+    let follow = format!("{setup}{}", shell_blocks(PAGE, "events")[0].trim_end());
+    spawn(&lab, "node1", &follow, "/run/curl.log");
+    wait_for_text("event: synced", || lab.run("node1", "cat /run/curl.log"));
+}

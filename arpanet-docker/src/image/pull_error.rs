@@ -56,6 +56,11 @@ const MESSAGE_PATTERNS: &[(&[&str], PullErrorKind)] = &[
         ],
         PullErrorKind::RegistryUnreachable,
     ),
+    // The containerd store adds "repository does not exist" to this, although the registry has only asked for a login.
+    (
+        &["no basic auth credentials"],
+        PullErrorKind::Unauthenticated,
+    ),
     // Docker Hub sends this for missing and for private images.
     (
         &["repository does not exist", "repository not found"],
@@ -65,7 +70,6 @@ const MESSAGE_PATTERNS: &[(&[&str], PullErrorKind)] = &[
         &[
             "unauthorized",
             "authentication required",
-            "no basic auth credentials",
             "incorrect username or password",
             "invalid username/password",
         ],
@@ -256,6 +260,7 @@ mod tests {
             &[
                 "Head \"http://127.0.0.1:5000/v2/web/manifests/1\": no basic auth credentials",
                 "Head \"http://127.0.0.1:5000/v2/web/manifests/1\": unauthorized: authentication required",
+                "failed to resolve reference \"127.0.0.1:5000/web:1\": pull access denied, repository does not exist or may require authorization: authorization failed: no basic auth credentials",
                 "failed to authorize: failed to fetch anonymous token: unexpected status: 401 Unauthorized",
                 "initializing source docker://127.0.0.1:5000/web:1: unable to retrieve auth token: invalid username/password: unauthorized: authentication required",
             ],

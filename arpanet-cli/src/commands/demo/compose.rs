@@ -34,8 +34,8 @@ const DEPLOY: &str = r#"
 up 2; touch /run/deployed; wait
 [ ! -s /run/failures ] && [ "$(page)" = 2 ] || { cat /run/failures >&2; exit 1; }
 "#;
-/// The other nodes store the recipe of node3's replica, and of each other's.
-const PREPARE: &str = r#""$0" failover on --grace 5s; within '[ $(ls /var/lib/arpanet2/recipes | grep -c recipe) = 2 ]'; sleep 1"#;
+/// Waits until each replica has two deputies. A stored recipe is not enough: a deputy acts only after its name is published.
+const PREPARE: &str = r#""$0" failover on --grace 5s; within '[ $("$0" failover | grep -c "^shop-web-[0-9] .*, node") = 3 ]'"#;
 const RECOVER: &str =
     r#"within '[ $(docker ps --format "{{.Status}}" | grep -c "^Up.*node[12]") = 3 ]'; page"#;
 

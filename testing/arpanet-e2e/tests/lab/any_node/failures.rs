@@ -123,9 +123,9 @@ fn events_and_service_logs_resume() {
 #[arpanet_live::needs(docker)]
 #[test]
 fn repeating_an_interrupted_run_creates_one_container() {
-    let lab = TestLab::start_with_docker(2);
+    let lab = TestLab::start_with_installed_docker(2);
     lab.create_cluster();
-    // While containerd is stopped, the engine creates the container, but does not start it.
+    // While containerd is stopped, an engine with the classic image store creates the container, but does not start it.
     let signal = |name: &str| {
         let script = format!("kill -{name} $(cat /run/docker/containerd/containerd.pid)");
         lab.shell("node2", &script)

@@ -98,7 +98,9 @@ class SelectTests(unittest.TestCase):
 
     def test_the_deploy_tests_belong_to_their_group(self):
         for module in ["deploys", "relocation", "volumes"]:
-            self.assertTrue(Path(f"testing/arpanet-e2e/tests/lab/endpoint_clients/{module}.rs").exists())
+            self.assertTrue(
+                Path(f"testing/arpanet-e2e/tests/lab/endpoint_clients/{module}.rs").exists()
+            )
             name = f"endpoint_clients::{module}::test__needs_docker_current_docker_clients"
             group = next(group for group, tests in GROUPS.items() if matches(tests, name))
             self.assertEqual(group, "deploys")

@@ -1,6 +1,6 @@
 # `just ci` runs the lints for Rust and the quick level of the tests.
 
-# Runs lab tests. The other targets make cargo build the programs that they use.
+# Runs lab tests. `--test program` and `--test examples` make cargo build `arpanet2` and the examples, which these tests run.
 lab := "cargo test --workspace --test lab --test program --test examples"
 
 ci: fmt clippy doc test

@@ -1,6 +1,6 @@
 //! Commands that need no node.
 //!
-//! Cargo builds a program for tests only if its package has an integration test. So `arpanet-e2e` also depends on this file.
+//! `arpanet-e2e` needs this file, too: without an integration test in this package, `cargo test` would not build `arpanet2`.
 
 #![allow(clippy::unwrap_used)]
 

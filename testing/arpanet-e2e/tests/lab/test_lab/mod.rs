@@ -26,7 +26,7 @@ pub(crate) use self::programs::{
 
 /// The program that creates the hosts, and runs commands on them.
 pub(crate) const HOST_SUPERVISOR: &str = env!("CARGO_BIN_EXE_arpanet2-lab-host");
-/// The program under test, in the same directory. Cargo provides only the paths of this package's programs.
+/// The program under test. Cargo provides no path for a program of another package, so this is the path above without `-lab-host`.
 pub(crate) const BINARY: &str = HOST_SUPERVISOR
     .split_at(HOST_SUPERVISOR.len() - "-lab-host".len())
     .0;

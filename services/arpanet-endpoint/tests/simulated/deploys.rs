@@ -160,6 +160,28 @@ async fn the_replaced_replicas_return_if_a_later_one_fails() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_rollback_at_the_deadline_names_an_exit_whose_event_is_late() {
+    let cluster = start().await;
+    let exit_without_event = async {
+        sleep(Duration::from_secs(2)).await;
+        for host in &cluster.hosts {
+            for container in host.engine.state().containers.values_mut() {
+                if container.name.contains(".next-") && container.is_running() {
+                    container.state = "restarting";
+                }
+            }
+        }
+    };
+    let unready = with_check(web("2"), &["CMD", "exit", "1"]);
+    let services = [unready.label("arpanet.update.timeout", "4s")];
+    let docker = cluster.docker(0);
+    assert_refused(
+        tokio::join!(docker.up(&services), exit_without_event).0,
+        &["rolled back: ", "has exited"],
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_interrupted_deploy_is_reported_and_each_command_ends_it() {
     for command in ["up", "other version", "revert", "stop", "rm", "down"] {
         let cluster = start().await;

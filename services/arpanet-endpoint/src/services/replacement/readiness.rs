@@ -118,11 +118,12 @@ impl Trial<'_> {
                 Ok(()) => self.find_defect().await?.map_or(Ok(()), Err),
                 failure => failure,
             },
-            () = sleep(limit) => Err(format!(
+            // A busy engine can report an exit after the deadline. The exit is then the better explanation.
+            () = sleep(limit) => Err(self.find_defect().await?.unwrap_or_else(|| format!(
                 "has not become ready within {} ({setting} sets this time): {}",
                 humantime::format_duration(limit),
                 self.obstacle.lock()
-            )),
+            ))),
         };
         Ok(verdict)
     }

@@ -78,21 +78,18 @@ fn no_request_fails(shop: &Shop) {
     // Each of four replicas that start first alternates between two addresses.
     assert_eq!(addresses.len(), 4 * 2 + 4, "{addresses:?}");
 
-    for (version, causes) in [
-        ("exits", ["has exited", "starting exits"]),
-        ("fails", ["the schema is too old", "starting fails"]),
-        (
-            "hangs",
-            ["has not become ready within 4s", "starting hangs"],
-        ),
+    // On a busy machine, an exit or the first run of a check can take longer than the shortest of these times.
+    for (version, timeout, cause) in [
+        ("exits", "1m", "has exited"),
+        ("fails", "15s", "the schema is too old"),
+        ("hangs", "4s", "has not become ready within 4s"),
     ] {
-        let script = format!("VERSION={version} SINGLE=3 NODE=node3 TIMEOUT=4s {COMPOSE} up -d");
+        let script =
+            format!("VERSION={version} SINGLE=3 NODE=node3 TIMEOUT={timeout} {COMPOSE} up -d");
         let output = shop.try_run("node2", &script);
         assert_eq!(output.code, Some(1), "{}", output.err);
-        assert_contains(
-            &output.err,
-            &["shop/api was rolled back", causes[0], causes[1]],
-        );
+        let log = format!("starting {version}");
+        assert_contains(&output.err, &["shop/api was rolled back", cause, &log]);
         expect_version(version, 3);
     }
 

@@ -6,6 +6,7 @@
 mod commands;
 mod faults;
 mod output;
+mod priority;
 mod programs;
 mod start;
 mod state;
@@ -46,6 +47,7 @@ pub(crate) fn shared_directory() -> TempDir {
 pub(crate) struct TestLab {
     pub(crate) hosts: Lab,
     directory: TempDir,
+    _priority: priority::AgentPriority,
 }
 
 impl Drop for TestLab {

@@ -6,6 +6,7 @@ use arpanet_lab::{DockerVariant, HostSupervisorCommand, Lab, LabConfig};
 use arpanet_test_support::weave_router;
 use arpanet_testkit::prerequisites;
 
+use super::priority::AgentPriority;
 use super::{
     HOST_SUPERVISOR, SEED, TestLab, block_on, consul_program, weave_image_script, weave_program,
 };
@@ -112,8 +113,10 @@ impl TestLab {
         let directory = tempfile::tempdir().unwrap();
         let supervisor = HostSupervisorCommand::new(PathBuf::from(HOST_SUPERVISOR), [""; 0]);
         let config = configure(LabConfig::new(directory.path().join("lab"), supervisor));
+        let hosts = block_on(|| Lab::up(config, hosts)).unwrap();
         Self {
-            hosts: block_on(|| Lab::up(config, hosts)).unwrap(),
+            _priority: AgentPriority::raise(hosts.clone()),
+            hosts,
             directory,
         }
     }

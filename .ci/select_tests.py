@@ -101,6 +101,9 @@ def select_since(base: str) -> Selection:
 
 
 def main() -> None:
+    if sys.argv[1:] in (["-h"], ["--help"]):
+        print(__doc__, end="")
+        return
     base, *overdue = " ".join(sys.argv[1:2]).split() or [""]
     selection = select_since(base)
     fit(selection, overdue, float(sys.argv[2] if len(sys.argv) > 2 else "inf"))

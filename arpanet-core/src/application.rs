@@ -9,6 +9,7 @@ use derive_more::{Constructor, Display};
 use serde::{Deserialize, Serialize};
 
 use crate::NodeAddr;
+use crate::deployment::Revision;
 use crate::relocation::{FailoverObstacle, ProtectedContainer};
 
 /// The prefix of the records in which each cluster endpoint describes its engine. The cluster logic does not read them.
@@ -110,7 +111,7 @@ pub struct ApplicationService {
     pub project: Option<String>,
     /// The number of containers that are `running` or `starting`.
     pub running: usize,
-    /// The number of containers that are not `stopped`, `hidden`, `standby` or `replaced`.
+    /// The number of containers that are not `stopped`, `hidden`, `standby` or `replaced`. A missing replica counts, as a `lost` container.
     pub expected: usize,
     /// All containers, sorted by node and name.
     pub containers: Vec<ServiceContainer>,
@@ -120,6 +121,12 @@ pub struct ApplicationService {
     /// Whether a call of `apply` has created it, and not Compose.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_applied: bool,
+    /// Its last revisions, with the current one first. Empty unless a client of the cluster has created the service.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub history: Vec<Revision>,
+    /// A revision that one side of a partition has deployed, and that has lost against a later change of the other side.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overruled: Option<Revision>,
 }
 
 /// The replacement of a service's containers by successors.
@@ -181,7 +188,7 @@ pub enum DeployState {
     /// A successor has not become ready, and the predecessors return.
     #[display("rolling back")]
     RollingBack,
-    /// No client has started the remaining successors within a minute, or their node is unreachable.
+    /// The client of the remaining successors has ended without starting them, or their node is unreachable.
     #[display("deploy stuck")]
     Stuck,
     /// A state of a later version.
@@ -208,6 +215,8 @@ impl ApplicationService {
             containers,
             deploy: None,
             is_applied: false,
+            history: Vec::new(),
+            overruled: None,
         }
     }
 
@@ -257,7 +266,7 @@ impl ServiceContainer {
     }
 }
 
-/// Why a container is [failing](ServingState::Failing) or [lost](ServingState::Lost). `Display` writes its [reason].
+/// Why a container does not serve as it should. `Display` writes its [reason].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Display, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -287,6 +296,18 @@ pub enum Cause {
     /// Its service is global, and its node lacks it, or has an earlier version of it. Its reason has the details.
     #[display("is missing or outdated")]
     NotSpread,
+    /// The replica should run, and no node has a container for it. Its node is the one whose client has deployed the service.
+    #[display("is missing")]
+    Missing,
+    /// It should run, and a command on its engine's own socket has stopped it.
+    #[display("was stopped outside of the cluster endpoint")]
+    StoppedOutside,
+    /// It waits for its first start, and the command that has created it has ended.
+    #[display("has not been started")]
+    Interrupted,
+    /// It belongs to a service of `apply`, and has another revision than the desired one.
+    #[display("has another revision than the desired one")]
+    Outdated,
     /// A cause of a later version.
     #[serde(other)]
     #[display("has failed")]
@@ -321,7 +342,7 @@ pub enum ServingState {
     Running,
     /// It runs, and has not passed its health check yet.
     Starting,
-    /// It was created less than a minute ago, and has not started yet.
+    /// It has not started yet, and its client can still start it.
     Created,
     /// It fails its health check, is paused, or has lost its networks.
     Failing,
@@ -329,7 +350,7 @@ pub enum ServingState {
     Restarting,
     /// It has exited with an error without a command, or has not started.
     Crashed,
-    /// Its node is down, its engine does not respond, or it has vanished with its data.
+    /// Its node is down, its engine does not respond, or no engine has it any more.
     Lost,
     /// A command has stopped it, or it has exited with 0.
     Stopped,

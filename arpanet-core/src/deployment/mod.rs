@@ -16,6 +16,7 @@
 //! }
 //! ```
 
+mod history;
 mod operation;
 mod results;
 mod spec;
@@ -25,18 +26,20 @@ use std::fmt;
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 
+pub use self::history::{PastVersion, Revision, RollbackRequest};
 pub use self::operation::{Operation, Update};
 pub use self::results::{
     Applied, ApplyEvent, ApplyStage, ChangeKind, Deployment, LogLine, Manager, PlannedChange,
     Replica, ServiceRemoval, VolumeStatus,
 };
 pub use self::spec::{ApplyRequest, CommandRequest, FileSpec, ServiceSpec};
-use crate::Result;
 use crate::runtime::LogOptions;
+use crate::{Error, ErrorKind, Result};
 
 /// Deploys services on the Docker engines of a cluster. Any node with Docker can do that, and all give the same results.
 ///
-/// The cluster stores no desired state: a service consists of its containers. Its name is `PROJECT/SERVICE`.
+/// The name of a service is `PROJECT/SERVICE`. The cluster stores its desired state, and creates a replica without data again that was lost
+/// outside of the cluster's APIs, as by a command on an engine's own socket.
 ///
 /// # Errors
 /// All calls can fail with:
@@ -73,7 +76,7 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// Returns the state and the version of a service. The replicas of an unreachable node have their last known state.
     ///
     /// # Errors
-    /// [`NotFound`](crate::ErrorKind::NotFound) if the service has no containers.
+    /// [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist.
     async fn get(&self, name: &str) -> Result<Deployment>;
 
     /// Returns all services, sorted by name. Services of Compose are included.
@@ -90,6 +93,60 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
         name: &str,
         options: LogOptions,
     ) -> Result<BoxStream<'static, Result<LogLine>>>;
+
+    /// Returns the spec of the current revision, with the desired number of replicas.
+    ///
+    /// Without `with_secrets`, the values of its variables and the contents of its files are empty.
+    ///
+    /// # Errors
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist, belongs to Compose, or was last applied with version 0.1.4
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if all nodes that store the spec are unreachable
+    /// - [`Incompatible`](crate::ErrorKind::Incompatible) if a node with Docker has version 0.1.4 or older
+    async fn spec(&self, name: &str, with_secrets: bool) -> Result<ServiceSpec> {
+        let _ = (name, with_secrets);
+        Err(not_implemented("spec"))
+    }
+
+    /// Returns the last three revisions of a service of `apply` or of Compose. The current one is first.
+    ///
+    /// # Errors
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist, or was not created through the cluster
+    /// - [`Incompatible`](crate::ErrorKind::Incompatible) if a node with Docker has version 0.1.4 or older
+    async fn history(&self, name: &str) -> Result<Vec<Revision>> {
+        let _ = name;
+        Err(not_implemented("history"))
+    }
+
+    /// Deploys an earlier revision of a service of `apply` or of Compose. The number of its replicas stays.
+    ///
+    /// The revision becomes the current one, so a second call without [`to`](field@RollbackRequest::to) undoes the first. Turns, cancellation
+    /// and the errors of the operation are those of [`apply_with`](Self::apply_with).
+    ///
+    /// # Errors
+    /// Those of [`history`](Self::history), and:
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if the history lacks the revision
+    /// - [`Conflict`](crate::ErrorKind::Conflict) for a service with data, unless the request [confirms](field@RollbackRequest::confirm_data) that
+    async fn rollback(
+        &self,
+        name: &str,
+        request: &RollbackRequest,
+    ) -> Result<Operation<ApplyEvent, Applied>> {
+        let _ = (name, request);
+        Err(not_implemented("rollback"))
+    }
+
+    /// Returns the end of the log of each replica of a past version, within the [limits](PastVersion::MAX_LOG_LINES).
+    ///
+    /// The node of each replica keeps its log, so the logs of unreachable nodes are missing.
+    ///
+    /// # Errors
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if no node has a log of that version
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) for the same, if a node is unreachable
+    /// - [`Incompatible`](crate::ErrorKind::Incompatible) if a node with Docker has version 0.1.4 or older
+    async fn past_logs(&self, name: &str, version: PastVersion) -> Result<Vec<LogLine>> {
+        let _ = (name, version);
+        Err(not_implemented("past_logs"))
+    }
 
     /// Runs a command once, with the image, variables, files, mounts and networks of a spec. The result is its exit code.
     ///
@@ -118,4 +175,10 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// - [`Conflict`](crate::ErrorKind::Conflict) if a container uses the volume
     /// - [`Unavailable`](crate::ErrorKind::Unavailable) if its node is unreachable
     async fn remove_volume(&self, name: &str) -> Result<()>;
+}
+
+/// The result of a call that the trait has gained after an implementation was written.
+fn not_implemented(call: &str) -> Error {
+    let message = format!("this implementation of the service API lacks the call {call}");
+    Error::new(ErrorKind::Unsupported, message)
 }

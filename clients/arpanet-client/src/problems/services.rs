@@ -97,8 +97,54 @@ pub(super) fn of_services(state: &ClusterState) -> Vec<Problem> {
             problems.push(of_application(state, service, &failed));
         }
         problems.extend(of_deploy(state, service));
+        problems.extend(of_outdated(state, service));
+        problems.extend(of_overruled(state, service));
     }
     problems
+}
+
+/// Whether a run of Compose has ended before it has started a container of the service.
+fn is_interrupted(service: &ApplicationService) -> bool {
+    let mut causes = service.containers.iter().map(|it| it.cause);
+    !service.is_applied
+        && service.project.is_some()
+        && causes.any(|it| it == Some(Cause::Interrupted))
+}
+
+fn of_outdated(state: &ClusterState, service: &ApplicationService) -> Option<Problem> {
+    let outdated = service
+        .containers
+        .iter()
+        .filter(|it| it.cause == Some(Cause::Outdated));
+    let names =
+        Vec::from_iter(outdated.map(|it| format!("{} on {}", it.name, state.node_name(it.node))));
+    if names.is_empty() {
+        return None;
+    }
+    let message = format!("service {} does not run its current revision", service.name);
+    let hint = "apply the service again; the cluster replaces only replicas without data, and needs a majority of the nodes for that";
+    let detail = format!("Another revision runs in {}.", abbreviate(names, ", "));
+    let problem = Problem::new(ProblemKind::DeployStuck, Warning, message, hint).detail(detail);
+    Some(problem.about([Subject::new("service", &service.name)]))
+}
+
+fn of_overruled(state: &ClusterState, service: &ApplicationService) -> Option<Problem> {
+    let (lost, name) = (service.overruled.as_ref()?, &service.name);
+    let message = format!("a deploy of {name} was lost in a partition");
+    let detail = format!(
+        "A client of {} has deployed {}, and the other side has changed the service later.",
+        state.node_name(lost.node),
+        lost.image
+    );
+    let hint = match service.is_applied {
+        true => "apply the version that should run, even if it runs already".to_owned(),
+        false => format!(
+            "deploy the version that should run: `docker compose up --force-recreate {}`",
+            service.short_name()
+        ),
+    };
+    let problem = Problem::new(ProblemKind::DeployStuck, Warning, message, hint).detail(detail);
+    Some(problem.about([Subject::new("service", name)]))
 }
 
 fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Problem> {
@@ -116,6 +162,12 @@ fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Probl
         DeployKind::Deploy if service.is_applied => (
             format!("the deploy of {name} is stuck after {replaced} of {total} replicas"),
             "apply the service again, with the new version or the earlier one",
+        ),
+        DeployKind::Deploy if is_interrupted(service) => (
+            format!(
+                "the deploy of {name} is stuck after {replaced} of {total} replicas, because its `up` was interrupted"
+            ),
+            "run `docker compose up` again, with the new version or the earlier one; after `docker compose create`, run `docker compose start`",
         ),
         DeployKind::Deploy => (
             format!("the deploy of {name} is stuck after {replaced} of {total} replicas"),
@@ -179,7 +231,10 @@ fn of_application(
             .reason
             .clone()
             .unwrap_or_else(|| format!("is {}", it.state));
-        format!("{} on {} {reason}", it.name, state.node_name(it.node))
+        match it.cause {
+            Some(Cause::Missing) => format!("{} {reason}", it.name),
+            _ => format!("{} on {} {reason}", it.name, state.node_name(it.node)),
+        }
     });
     let (mut hints, deploy) = (
         Vec::new(),
@@ -195,12 +250,29 @@ fn of_application(
             Some(Cause::Paused) => format!("resume it with `{docker} unpause {name}`"),
             Some(Cause::Disconnected) if service.is_applied => format!("remove it with `{docker} rm -f {name}`, and apply the service again"),
             Some(Cause::Disconnected) => "create it again, as `docker compose up` does".to_owned(),
+            Some(Cause::StoppedOutside) => format!("start it with `{docker} start {name}`, or confirm the stop with `{docker} stop {name}`"),
+            Some(Cause::Interrupted) if is_interrupted(service) => "its `up` was interrupted, or was to create it only; run `docker compose up`".to_owned(),
             Some(Cause::NotSpread) => format!("correct the cause, and run `{deploy}` again; the label arpanet.node can exclude that node"),
             Some(Cause::Unhealthy) => format!("`arpanet2 ps --cluster` shows the result of its check, and `{docker} logs {name}` its log"),
             _ => format!("`{docker} logs {name}` and `inspect` show the cause; correct it and start the container, or stop it"),
         });
     }
-    let lost = failed.iter().filter(|it| it.state == ServingState::Lost);
+    if let Some(ServiceContainer { name, .. }) =
+        failed.iter().find(|it| it.cause == Some(Cause::Missing))
+    {
+        let creation = match service.is_applied {
+            true => {
+                "the cluster creates a replica without data again if it has a majority and a node fits; otherwise, apply the service again"
+            }
+            false => "`docker compose up` creates it again",
+        };
+        hints.push(format!(
+            "{creation}; `docker --context arpanet2 rm {name}` gives it up"
+        ));
+    }
+    let lost = failed
+        .iter()
+        .filter(|it| it.state == ServingState::Lost && it.cause != Some(Cause::Missing));
     let (vanished, unreachable): (Vec<&ServiceContainer>, Vec<_>) = lost
         .copied()
         .partition(|it| matches!(it.cause, Some(Cause::Vanished | Cause::GivenUp)));
@@ -227,9 +299,8 @@ fn of_application(
             "bring the node back, or wait; `arpanet2 failover` shows the grace period, which counts five times after a shutdown, or a restart of the deputy".to_owned(),
         );
     }
-    let containers = failed
-        .iter()
-        .map(|it| Subject::container(it.node, &it.name));
+    let existing = failed.iter().filter(|it| it.cause != Some(Cause::Missing));
+    let containers = existing.map(|it| Subject::container(it.node, &it.name));
     let problem = Problem::new(kind, level, message, hints.join("; "))
         .detail(format!("{}.", abbreviate(causes, "; ")));
     problem

@@ -20,6 +20,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::api::access::{Grant, decide};
 use crate::api::{self, DockerApi};
+use crate::deployments;
 use crate::deployments::ServiceApi;
 use crate::images::ImageCatalog;
 use crate::inventory::{Inventories, applications};
@@ -108,7 +109,8 @@ impl Endpoint {
         let inventories = Inventories::start(Arc::clone(&images), peers).await?;
         let (report, removed) = watch::channel(BTreeSet::new());
         site.spawn(applications::report(Arc::clone(&inventories), report));
-        let api = DockerApi::open(Services::start(inventories, images).await).await?;
+        let api = DockerApi::start(Services::start(inventories, images).await);
+        deployments::start_repairs(&api.services);
         let shared = Arc::clone(&api);
         site.spawn(async move {
             while let Some(stream) = connections.recv().await {

@@ -6,6 +6,7 @@ use serde_json::json;
 
 use crate::api::access::PUSH_PATH;
 use crate::api::images::push;
+use crate::deployments::rollback::{self, RollBack};
 use crate::error::{Error, Result};
 use crate::files::copies::{self, CopyFiles};
 use crate::files::originals::{self, ReadFiles};
@@ -16,8 +17,11 @@ use crate::images::{
     SetTag, Share, local, made, origin, registry, require, transfer,
 };
 use crate::inventory::applications::KnownData;
+use crate::inventory::desired::GetDesiredState;
 use crate::inventory::last_seen::ListLastSeen;
+use crate::model::ServiceId;
 use crate::services::addresses::{self, TakeTurn};
+use crate::services::aside::Postpone;
 use crate::services::aside::{self, Reinstate, Rejoin, SetAside};
 use crate::services::builder::{self, NoteHook, Remember};
 use crate::services::global::{self, Spread};
@@ -32,9 +36,15 @@ use crate::services::replacement::launch::Launch;
 use crate::services::replacement::members::{self, Rename};
 use crate::services::replacement::readiness::{self, IsMarkedReady, Verify};
 use crate::services::replacement::retirement::{self, ConfirmHandover, Retire};
+use crate::services::replacement::sidecars::{self, ListSidecars, RenewSidecar};
 use crate::services::replacement::sockets::{self, ListListeners};
+use crate::services::revisions;
+use crate::services::revisions::custody::{self, CheckCustody, GetTemplate, StoreTemplate};
+use crate::services::revisions::logs::{self, ReadPastLogs};
+use crate::services::revisions::recorder::{self, RecordService};
 use crate::services::successor::{Receive, Successor};
 use crate::services::{Services, removals, spares};
+use crate::transport::IsCallOpen;
 use crate::transport::peer::PeerRequest;
 use crate::transport::requests::{Keep, Refresh, ReleaseKeepers, Remove, Restore};
 use crate::transport::store::{self, Stored};
@@ -99,20 +109,34 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
         StartAtHome(start) => ports::start_at_home(site, start).await?,
         TakeTurn(turn) => addresses::grant(services, turn).await,
         Remove(remove) => {
+            revisions::before_removal(services, &remove.container).await;
             site.complete(removals::remove(own_inventories, remove)).await?;
             aside::remove_obsolete(services).await;
         },
         SetAside(request) => site.complete(aside::set_aside(own_services, request)).await?,
         Reinstate(request) => site.complete(aside::reinstate(own_services, request)).await?,
         Rejoin(request) => site.complete(aside::rejoin(own_services, request)).await?,
+        Postpone(request) => site.complete(aside::postpone(own_services, request)).await?,
         Spread(Spread { container }) => site.complete(async move { Ok(global::spread::on_request(&own_services, &container).await) }).await?,
         Keep(Keep { container }) => site.complete(async move { spares::keep(&own_inventories, &container).await }).await?,
         Restore(Restore { key }) => site.complete(async move { spares::find(&own_inventories, &key).await }).await?,
         ReleaseKeepers(_) => {
+            custody::release(services).await;
             aside::remove_obsolete(services).await;
             site.complete(standby::release_unneeded(own_inventories)).await?
         },
 
+        IsCallOpen(question) => site.is_call_open(question),
+        GetDesiredState(GetDesiredState { service }) => inventories.desired(&ServiceId::from_name(&service)),
+        RecordService(RecordService { service }) => site.complete(async move { recorder::record(&own_services, &ServiceId::from_name(&service)).await }).await?,
+        StoreTemplate(StoreTemplate { template }) => custody::store_here(site, &template).await?,
+        GetTemplate(GetTemplate { digest }) => store::read(site, Stored::Template, &digest).await?,
+        CheckCustody(_) => inventories.major_changes.send_replace(()),
+        ReadPastLogs(request) => logs::read(site, request).await,
+        RollBack(request) => rollback::on_request(own_services, request).await,
+
+        ListSidecars(ListSidecars { container }) => sidecars::list(services, &container).await?,
+        RenewSidecar(request) => site.complete(sidecars::renew(own_services, request)).await?,
         ListListeners(ListListeners { container }) => sockets::listeners(site, &container).await?,
         Launch(Launch { plan }) => plan.apply(inventories, &site.local).await,
         Rename(Rename { renamings }) => site.complete(async move { members::apply_renamings(&own_inventories.site.local, renamings).await }).await,

@@ -19,7 +19,6 @@ use http_body_util::BodyExt;
 use hyper::Method;
 
 use self::compose::command::{self, Commands};
-use self::compose::recreations::Recreations;
 use self::containers::exec::{self, Execs};
 use self::containers::lost::StoppedContainers;
 use crate::error::Result;
@@ -33,22 +32,29 @@ pub(crate) use self::containers::create::create;
 #[derive(Debug)]
 pub(crate) struct DockerApi {
     pub(crate) services: Arc<Services>,
-    recreations: Recreations,
+
     commands: Commands,
     stopped: StoppedContainers,
     execs: Execs,
 }
 
 impl DockerApi {
-    pub(crate) async fn open(services: Arc<Services>) -> arpanet_core::Result<Arc<Self>> {
-        let recreations = Recreations::open(&services.site.config.state_dir).await?;
-        Ok(Arc::new(Self {
+    pub(crate) fn start(services: Arc<Services>) -> Arc<Self> {
+        // Up to version 0.1.4, this file has the containers whose stop Compose is about to request. Their successors show that, too.
+        let _ = std::fs::remove_file(
+            services
+                .site
+                .config
+                .state_dir
+                .join("endpoint-recreations.json"),
+        );
+        command::recovery::start(&services);
+        Arc::new(Self {
             commands: Commands::new(Arc::clone(&services.inventories)),
             services,
-            recreations,
             stopped: StoppedContainers::default(),
             execs: Execs::default(),
-        }))
+        })
     }
 }
 
@@ -58,6 +64,9 @@ pub(crate) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
     let inventories = &api.services.inventories;
     let (method, path) = (request.method.clone(), request.path.clone());
     let kind = path.split('/').find(|part| !part.is_empty());
+    api.commands
+        .runs
+        .note_request(Client::of(&request), &request.connection);
     // A command that has just ended can still have containers aside, which hold their images and volumes.
     let is_prune = method == Method::POST && path.ends_with("/prune");
     if is_prune || (method == Method::DELETE && kind != Some("containers")) {
@@ -102,7 +111,7 @@ async fn follow_events(api: &DockerApi, request: Request) -> Result<Response> {
     let filters = request.query.filters();
     let client = Client::of(&request);
     let project = command::project_of(&filters).filter(|_| client.is_compose());
-    let follower = project.map(|project| api.commands.note_follower(project, client));
+    let follower = project.map(|project| api.commands.runs.note_follower(project, client));
     let response = events::stream(&api.services.inventories, request).await?;
     // The closure lives as long as the stream.
     let keep_follower = move |frame| {

@@ -22,17 +22,6 @@ use crate::inventory::{Found, duplicates};
 use crate::model::{DataKind, Generation, Order, Stamp, data_of, policy};
 use crate::volumes::VolumeLocation;
 
-/// What the client of a creation must know about the container that it replaces.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Predecessor {
-    /// There is none, or it stops before the new container starts.
-    Ordinary,
-    /// The container with this id is lost, and has no data. It can be removed.
-    Lost(String),
-    /// The container whose id starts with this must keep running until its successor is ready.
-    Overlapping(String),
-}
-
 #[derive(Debug)]
 pub(crate) struct Plan {
     /// The new container, with its node.
@@ -49,7 +38,8 @@ pub(crate) struct Plan {
     /// Whether all nodes must know its data or itself before the client continues. Otherwise, a failure of its host could hide that,
     /// and the next list of its project could lack it.
     pub(crate) is_announced: bool,
-    pub(crate) predecessor: Predecessor,
+    /// The id of its predecessor, if that is lost and has no data. The client can remove it.
+    pub(crate) lost_predecessor: Option<String>,
     pub(crate) warnings: Vec<String>,
 }
 
@@ -120,6 +110,8 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
         project_home: (!request.project.is_empty()).then_some(publication.project_home),
         generation,
         global,
+        caller: request.caller.clone(),
+        sidecars: request.sidecars.clone(),
         former_addresses: survey.former_addresses.clone(),
         published: ports.published,
         bound: ports.bound,
@@ -151,7 +143,7 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
     let data_warning = warn_about_new_data(survey, &ties);
     let has_new_data = volumes.iter().any(|volume| volume.is_new())
         || survey.paths.iter().any(|path| path.is_writable);
-    let overlapping = request.predecessor.clone().filter(|_| generation.is_some());
+
     Ok(Plan {
         occupant,
         name: match generation.is_some() && request.predecessor.is_none() {
@@ -163,11 +155,7 @@ pub(crate) fn plan(survey: &Survey, creations: &[Creation], key: &str) -> Result
         volumes: Vec::from_iter(volumes.iter().filter_map(|volume| volume.missing_on(node))),
         is_kept,
         is_announced: is_kept || has_new_data || request.is_global() || !request.project.is_empty(),
-        predecessor: match (lost_predecessor, overlapping) {
-            (Some(id), _) => Predecessor::Lost(id),
-            (None, Some(id)) => Predecessor::Overlapping(id),
-            (None, None) => Predecessor::Ordinary,
-        },
+        lost_predecessor,
         warnings: warning.into_iter().chain(data_warning).collect(),
     })
 }

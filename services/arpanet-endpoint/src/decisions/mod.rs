@@ -10,6 +10,7 @@
 //! | How is it created? | [`creation`] |
 //! | Can the service API use a name that it derives? | [`ownership`] |
 //! | Which replicas does an `apply` change? | [`replicas`] |
+//! | What has Compose added to a desired state? | [`recording`] |
 //! | Which nodes need a copy of a global service? | [`global`] |
 //! | Which containers move, and where to? | [`moves`] |
 //! | What is the next step of a replacement? | [`steps`] |
@@ -26,6 +27,7 @@ pub(crate) mod portability;
 pub(crate) mod ports;
 mod privileges;
 mod publication;
+pub(crate) mod recording;
 pub(crate) mod replicas;
 pub(crate) mod request;
 mod rewrite;

@@ -55,7 +55,7 @@ impl Footprint<'_> {
 }
 
 /// A container that is replaced gets a suffix, for which its name must have room.
-pub(super) fn name_obstacle(name: &str) -> Option<String> {
+pub(crate) fn name_obstacle(name: &str) -> Option<String> {
     (name.len() > MAX_NAME_LENGTH)
         .then(|| format!("its name has more than {MAX_NAME_LENGTH} characters"))
 }
@@ -85,7 +85,7 @@ impl Succession {
             return Ok(Self::outside_of_project(labels));
         }
         let may_overlap = may_overlap(survey, ports)?;
-        if !may_overlap && !labels.is_applied() && !survey.request.is_in_group() {
+        if !may_overlap && !survey.request.is_from_api() && !survey.request.is_in_group() {
             return Ok(Self::default());
         }
         let (mut members, mut replicas, mut serving) = (Vec::new(), 0, Vec::new());
@@ -98,8 +98,8 @@ impl Succession {
                 serving.extend((known.is_serving() && is_reachable).then_some(known));
             }
         }
-        if labels.is_applied() {
-            let starts_first = may_overlap && requested_order(labels) == Some(true);
+        if survey.request.is_from_api() {
+            let starts_first = may_overlap && requested_order(labels).unwrap_or(replicas > 1);
             return Ok(Self::of_apply(survey, &members, starts_first));
         }
         let is_same_version = |other: &&ContainerSummary| {
@@ -184,7 +184,7 @@ impl Succession {
         }
     }
 
-    /// Each container of an `apply` is a successor, also the first one of its replica. So none gets traffic before it is ready.
+    /// Each container of an `apply` or a rollback is a successor, also the first one of its replica. So none gets traffic before it is ready.
     fn of_apply(survey: &Survey, members: &[&ContainerSummary], starts_first: bool) -> Self {
         let request = &survey.request;
         let earlier = members

@@ -1,15 +1,18 @@
-//! Decides which replicas of a service an `apply` keeps, replaces, adds and removes.
+//! Decides which replicas of a service an `apply`, a rollback or a repair keeps, replaces, adds and removes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
+use crate::model::NUMBER_MARK;
+use crate::model::{DesiredState, RunState};
 use crate::model::{Member, Place};
 
 /// The service that a client has requested.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Goal<'a> {
-    /// The start of the name of each replica. Its number follows.
-    pub(crate) prefix: &'a str,
+    /// The name of each replica, with [`NUMBER_MARK`] for its number.
+    pub(crate) name_pattern: &'a str,
     pub(crate) revision: &'a str,
     pub(crate) replicas: usize,
 }
@@ -20,18 +23,26 @@ pub(crate) struct Differences<'a> {
     pub(crate) kept: Vec<&'a Member>,
     /// The replicas that have another revision, or are lost.
     pub(crate) outdated: Vec<&'a Member>,
-    /// The names of the further replicas.
-    pub(crate) added: Vec<String>,
+    /// The numbers of the further replicas.
+    pub(crate) added: Vec<u32>,
     pub(crate) surplus: Vec<&'a Member>,
     /// The containers whose name a better one also has, as after a partition.
     pub(crate) duplicates: Vec<&'a Member>,
 }
 
+impl Differences<'_> {
+    /// Whether a container must be created or removed.
+    pub(crate) fn has_changes(&self) -> bool {
+        !(self.outdated.is_empty()
+            && self.added.is_empty()
+            && self.surplus.is_empty()
+            && self.duplicates.is_empty())
+    }
+}
+
 impl Goal<'_> {
-    /// Returns the number in the name of a replica, or 0 if a client has renamed it.
-    pub(crate) fn number(&self, replica: &str) -> usize {
-        let digits = replica.strip_prefix(self.prefix).unwrap_or_default();
-        digits.parse().unwrap_or_default()
+    pub(crate) fn name(&self, number: u32) -> String {
+        self.name_pattern.replace(NUMBER_MARK, &number.to_string())
     }
 
     fn is_met_by(&self, member: &Member) -> bool {
@@ -51,12 +62,11 @@ impl Goal<'_> {
             let worse = by_name.insert(member.replica.as_str(), member);
             differences.duplicates.extend(worse);
         }
-        let names = (1..).map(|number| format!("{}{number}", self.prefix));
-        let free = names.filter(|name| !by_name.contains_key(name.as_str()));
+        let free = (1..).filter(|number| by_name.values().all(|member| member.number != *number));
         differences.added = Vec::from_iter(free.take(self.replicas.saturating_sub(by_name.len())));
 
         let mut remaining = Vec::from_iter(by_name.into_values());
-        remaining.sort_by_key(|member| self.number(&member.replica));
+        remaining.sort_by_key(|member| member.number);
         while remaining.len() > self.replicas
             && let Some(index) = self.least_needed(&remaining)
         {
@@ -64,6 +74,30 @@ impl Goal<'_> {
         }
         (differences.kept, differences.outdated) =
             remaining.into_iter().partition(|own| self.is_met_by(own));
+        differences
+    }
+
+    /// Same as [`compare`](Self::compare), for a repair. That restores the desired replicas, and leaves stopped and lost ones alone.
+    pub(crate) fn compare_for_repair<'m>(
+        &self,
+        desired: &DesiredState,
+        members: &'m [Member],
+    ) -> Differences<'m> {
+        let should_run = |number: u32| desired.run_state(number) == Some(RunState::Running);
+        let replicas = BTreeSet::from_iter(members.iter().map(|member| &member.replica)).len();
+        let mut differences = Self { replicas, ..*self }.compare(members);
+        differences.kept.clear();
+        differences
+            .outdated
+            .retain(|member| should_run(member.number) && !member.is_lost);
+        differences
+            .duplicates
+            .retain(|member| should_run(member.number) && !member.is_lost);
+
+        let is_missing = |number: &u32| {
+            should_run(*number) && members.iter().all(|member| member.number != *number)
+        };
+        differences.added = desired.numbers().filter(is_missing).collect();
         differences
     }
 

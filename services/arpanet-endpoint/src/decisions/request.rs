@@ -8,6 +8,7 @@ use super::placement::Constraint;
 use super::ports::RequestedPorts;
 use crate::docker::{Labels, Mount, Settings, labels};
 use crate::error::Result;
+use crate::model::Caller;
 use crate::model::{Dependencies, ServiceId, policy, split_temporary};
 use crate::transport::Parameters;
 
@@ -21,6 +22,11 @@ pub(crate) struct ContainerRequest {
     pub(crate) predecessor: Option<String>,
     /// The id to which its client has just resolved the name of its image, or else empty.
     pub(crate) image_id: String,
+    /// The name that clients see for its image, if the settings have another one.
+    pub(crate) shown_image: Option<String>,
+    pub(crate) caller: Option<Caller>,
+    /// The keys of the sidecars that start with it.
+    pub(crate) sidecars: Vec<String>,
     /// Empty outside of a project.
     pub(crate) project: String,
     /// See [`ServiceId::group`].
@@ -40,6 +46,9 @@ impl ContainerRequest {
         Ok(Self {
             name: name.trim_start_matches('/').to_owned(),
             predecessor: None,
+            shown_image: None,
+            caller: None,
+            sidecars: Vec::new(),
             image_id: labels.get(labels::IMAGE).to_owned(),
             project: labels.get(labels::PROJECT).trim().to_owned(),
             group: ServiceId::group(labels, settings.image()),
@@ -62,6 +71,11 @@ impl ContainerRequest {
 
     pub(crate) fn is_global(&self) -> bool {
         policy::is_global(self.labels()) == Ok(true)
+    }
+
+    /// Whether the service API requests it, and not a client that stops its predecessor and starts it.
+    pub(crate) fn is_from_api(&self) -> bool {
+        self.labels().is_applied() || self.caller.iter().any(|caller| caller.kind.is_api())
     }
 
     /// Whether it has the label `arpanet.group`.

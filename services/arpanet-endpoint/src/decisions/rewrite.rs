@@ -35,6 +35,10 @@ impl Rewrite<'_> {
                 settings.restrict_sockets(info.and_then(|info| info.restricted_socket(access)));
         }
         stamp.original.sources = self.replace_sources(&mut settings);
+        stamp
+            .original
+            .image
+            .clone_from(&self.survey.request.shown_image);
         stamp.files = self.files.map(CopiedFiles::to_label).unwrap_or_default();
         if let Some(bindings) = &self.bindings {
             stamp.original.ports = settings.replace_bindings(bindings);

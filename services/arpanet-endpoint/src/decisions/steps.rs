@@ -103,7 +103,7 @@ impl<'a> Situation<'a> {
             action == Action::Launch && !self.in_place(Place::Current).any(is_peer);
         let is_rollback = action == Action::Rename(Place::Failed)
             || self.in_place(Place::Failed).next().is_some();
-        let is_parallel = (first.is_applied && !first.is_in_group) || action == Action::Remove;
+        let is_parallel = (first.is_from_api && !first.is_in_group) || action == Action::Remove;
         if !is_parallel || is_first_launch || is_rollback {
             return Vec::new();
         }

@@ -134,7 +134,7 @@ impl<'a> Ties<'a> {
         }
         // Only the containers of Compose get a warning about their volumes, because its user has written the file for one host.
         let request = &self.survey.request;
-        let is_of_compose = !request.project.is_empty() && !request.labels().is_applied();
+        let is_of_compose = !request.project.is_empty() && !request.is_from_api();
         self.causes.extend(cause.filter(|_| is_of_compose));
     }
 

@@ -6,7 +6,7 @@ use arpanet_core::deployment::{CommandRequest, LogLine, Operation, Update};
 use arpanet_core::runtime::LogOptions;
 use arpanet_core::{Error, ErrorKind, Result};
 
-use super::template::Template;
+use super::spec::ValidSpec;
 use super::{Events, check_releases, provisions, spawn_operation};
 use crate::decisions::request::ContainerRequest;
 use crate::model::Removal;
@@ -19,27 +19,27 @@ pub(super) fn begin(
     services: Arc<Services>,
     request: CommandRequest,
 ) -> Result<Operation<LogLine, i32>> {
-    let (site, template) = (Arc::clone(&services.site), Template::new(request.spec)?);
+    let (site, valid) = (Arc::clone(&services.site), ValidSpec::new(request.spec)?);
     if request.command.is_empty() {
         let error = Error::new(ErrorKind::InvalidInput, "the command is empty");
         return Err(error.with_hint("give it as a list, such as [\"rake\", \"db:migrate\"]"));
     }
     check_releases(&site)?;
-    provisions::check_networks(&site, &template)?;
-    let name = format!("{}run-{:08x}", template.prefix(), rand::random::<u32>());
-    let settings = template.command(&request.command);
+    provisions::check_networks(&site, &valid)?;
+    let name = format!("{}run-{:08x}", valid.prefix(), rand::random::<u32>());
+    let settings = valid.command(&request.command);
     let creation = ContainerRequest::new(&name, settings, Parameters::default())?;
     Ok(spawn_operation(&site, |events| async move {
-        provisions::image(&services, &template, request.credentials.as_ref(), || ()).await?;
+        provisions::image(&services, &valid, request.credentials.as_ref(), || ()).await?;
         if let Some(credentials) = &request.credentials {
             services
                 .images
-                .keep_credentials(template.image(), credentials)
+                .keep_credentials(valid.image(), credentials)
                 .await;
         }
-        let network = provisions::hold_network(&services.site, &template).await?;
+        let network = provisions::hold_network(&services.site, &creation.settings).await?;
         let create_and_run = async {
-            let created = provisions::create(&services, &template, creation).await?;
+            let created = provisions::create(&services, &valid.uploads(), creation).await?;
             let _ = created.engine.announce(&[created.container.id()]).await;
             drop(network);
             let result = run(&services, &created, &events).await;
@@ -47,7 +47,7 @@ pub(super) fn begin(
             result
         };
         let result = create_and_run.await;
-        provisions::release_network(&services, &template.project).await;
+        provisions::release_network(&services, &valid.project).await;
         result
     }))
 }

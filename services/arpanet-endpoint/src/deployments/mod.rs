@@ -1,18 +1,24 @@
 //! The service API, as a client of the layers below beside Docker's API. [`Deployments`] documents its calls.
 //!
-//! A [`template`] turns a spec into the requests for its containers. These have the labels by which Compose names a project and a
+//! A [`spec`] becomes the template of a revision, and a [`rollout`] gives a service the replicas of one. An [`apply`], a [`rollback`] and a
+//! [`repair`] differ only in where the revision comes from. The containers have the labels by which Compose names a project and a
 //! service, so placement, moves, failover and `status` treat both kinds of services alike.
 
 mod apply;
 mod command;
+mod history;
 mod logs;
 mod protection;
 mod provisions;
 #[cfg(test)]
 mod released_state;
 mod removal;
+mod repair;
+pub(crate) mod rollback;
+mod rollout;
+mod spec;
 mod state;
-mod template;
+mod successors;
 
 use std::sync::Arc;
 
@@ -20,14 +26,17 @@ use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, LogLine, Operation,
     ServiceRemoval, ServiceSpec, Update, VolumeStatus,
 };
+use arpanet_core::deployment::{PastVersion, Revision, RollbackRequest};
 use arpanet_core::runtime::{LogOptions, Mount};
 use arpanet_core::{Error, ErrorKind, Result};
 use async_trait::async_trait;
 use futures_util::stream::{self, BoxStream};
 use tokio::sync::mpsc;
 
+use crate::model::StoredRevision;
 use crate::model::{AnyContainer, Capability, Member, ServiceId};
 use crate::services::Services;
+use crate::services::reconciler;
 use crate::transport::Site;
 use crate::volumes;
 
@@ -51,7 +60,8 @@ impl ServiceApi {
     fn identify(&self, name: &str) -> Result<ServiceId> {
         let (project, name) = ServiceSpec::split_name(name)?;
         let (exact, nodes) = (ServiceId::in_project(project, name), self.0.site.nodes());
-        let exists = nodes.containers().any(|known| known.is_in_unit(&exact));
+        let exists = nodes.containers().any(|known| known.is_in_unit(&exact))
+            || self.0.inventories.desired(&exact).exists();
         Ok(match exists {
             true => exact,
             false => ServiceId::in_project(&project.to_lowercase(), &name.to_lowercase()),
@@ -80,6 +90,31 @@ impl Deployments for ServiceApi {
         options: LogOptions,
     ) -> Result<BoxStream<'static, Result<LogLine>>> {
         logs::open(&self.services()?.inventories, self.identify(name)?, options)
+    }
+
+    async fn spec(&self, name: &str, with_secrets: bool) -> Result<ServiceSpec> {
+        history::spec(&*self.services()?, &self.identify(name)?, with_secrets).await
+    }
+
+    async fn history(&self, name: &str) -> Result<Vec<Revision>> {
+        let desired = history::read(&*self.services()?, &self.identify(name)?).await?;
+        Ok(desired
+            .history()
+            .iter()
+            .map(StoredRevision::describe)
+            .collect())
+    }
+
+    async fn rollback(
+        &self,
+        name: &str,
+        request: &RollbackRequest,
+    ) -> Result<Operation<ApplyEvent, Applied>> {
+        rollback::begin(self.services()?, self.identify(name)?, request).await
+    }
+
+    async fn past_logs(&self, name: &str, version: PastVersion) -> Result<Vec<LogLine>> {
+        history::past_logs(&*self.services()?, &self.identify(name)?, version).await
     }
 
     async fn run(&self, request: &CommandRequest) -> Result<Operation<LogLine, i32>> {
@@ -117,6 +152,22 @@ impl Deployments for ServiceApi {
         volumes::removal::remove(inventories, name, false).await?;
         Ok(())
     }
+}
+
+/// Starts the repairs of services, which run until the endpoint stops.
+pub(crate) fn start_repairs(services: &Arc<Services>) {
+    reconciler::run::<repair::Repairs>(services);
+}
+
+fn require_desired_states(services: &Services) -> Result<()> {
+    services
+        .inventories
+        .require_desired_states()
+        .map_err(incompatible)
+}
+
+fn incompatible(refusal: crate::error::Error) -> Error {
+    Error::new(ErrorKind::Incompatible, refusal.message).with_hint(refusal.hint.unwrap_or_default())
 }
 
 fn stopped() -> Error {
@@ -159,12 +210,8 @@ fn check_not_composed(service: &ServiceId, members: &[Member]) -> crate::error::
 /// Fails if a reachable node could neither continue a deploy of `apply`, nor protect it from a prune.
 fn check_releases(site: &Site) -> Result<()> {
     let nodes = site.nodes();
-    let requirements = nodes
+    nodes
         .engines()
-        .map(|engine| engine.require(Capability::KEEPERS));
-    let Some(refusal) = requirements.filter_map(|result| result.err()).next() else {
-        return Ok(());
-    };
-    let error = Error::new(ErrorKind::Incompatible, refusal.message);
-    Err(error.with_hint(refusal.hint.unwrap_or_default()))
+        .try_for_each(|engine| engine.require(Capability::KEEPERS))
+        .map_err(incompatible)
 }

@@ -6,7 +6,7 @@ use arpanet_core::runtime::RestartPolicy;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::template::Template;
+use super::spec::ValidSpec;
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary};
 use crate::services::relocation::failover;
@@ -16,16 +16,16 @@ use crate::transport::{Engine, RETRY_INTERVAL, Site};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a warning for each replica for which failover is requested, and that has no deputy.
-pub(super) async fn wait(inventories: &Inventories, template: &Template) -> Vec<String> {
+pub(super) async fn wait(inventories: &Inventories, valid: &ValidSpec) -> Vec<String> {
     let (site, deadline) = (&inventories.site, Instant::now() + TIMEOUT);
-    let mut replicas = requested(site, template);
+    let mut replicas = requested(site, valid);
     while replicas
         .iter()
         .any(|(_, known)| known.protection().is_none())
         && Instant::now() < deadline
     {
         sleep(RETRY_INTERVAL).await;
-        replicas = requested(site, template);
+        replicas = requested(site, valid);
     }
     // A deputy acts only if it has received the inventory that names it.
     let announcements = replicas
@@ -43,8 +43,8 @@ pub(super) async fn wait(inventories: &Inventories, template: &Template) -> Vec<
 }
 
 /// Returns the serving replicas for which failover is requested.
-fn requested(site: &Site, template: &Template) -> Vec<(Engine, ContainerSummary)> {
-    let (spec, service, mut all) = (&template.spec, template.service(), Vec::new());
+fn requested(site: &Site, valid: &ValidSpec) -> Vec<(Engine, ContainerSummary)> {
+    let (spec, service, mut all) = (&valid.spec, valid.service(), Vec::new());
     // The cluster's setting concerns only the containers that always restart.
     if spec.failover.is_none() && spec.container.restart == RestartPolicy::OnFailure {
         return all;

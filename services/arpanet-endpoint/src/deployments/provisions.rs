@@ -1,4 +1,4 @@
-//! Provides the image, the networks and the files that the containers of a [`Template`] need.
+//! Provides the image, the networks and the files that the containers of a [`ValidSpec`] need.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,12 +9,13 @@ use arpanet_core::{Error, ErrorKind, Result};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::template::{Template, default_network};
+use super::spec::{ValidSpec, default_network};
 use crate::decisions::ownership::is_foreign;
 use crate::decisions::request::ContainerRequest;
+use crate::docker::Settings;
 use crate::docker::labels;
 use crate::error::Fault;
-use crate::files::uploads;
+use crate::files::uploads::{self, Upload};
 use crate::images::{ClusterImage, resolve};
 use crate::model::{AnyContainer, ContainerSummary};
 use crate::networks;
@@ -26,34 +27,75 @@ use crate::transport::{ClusterLock, Lease, RETRY_INTERVAL, RemovalOptions, Site}
 /// Time in which the network of removed containers becomes unused.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the image of a template. This node pulls it if the policy says so, and calls `before_pull` first.
+/// Returns the image of a spec. This node pulls it if the policy says so, and calls `before_pull` first.
 pub(super) async fn image(
     services: &Services,
-    template: &Template,
+    valid: &ValidSpec,
     credentials: Option<&RegistryCredentials>,
     before_pull: impl FnOnce(),
 ) -> Result<ClusterImage> {
-    let (name, policy) = (template.image(), template.spec.container.pull);
+    let (name, policy) = (valid.image(), valid.spec.container.pull);
     let mut image = resolve(&services.images, name).await?;
     if policy == PullPolicy::Always || (policy == PullPolicy::Missing && image.is_none()) {
         before_pull();
         let request = PullRequest::new(name).policy(PullPolicy::Always);
         let request = request.credentials(credentials.cloned());
-        let pull = services.site.cluster.runtime()?.pull(&request).await?;
-        pull.finish().await?;
+        let pull = async {
+            services
+                .site
+                .cluster
+                .runtime()?
+                .pull(&request)
+                .await?
+                .finish()
+                .await
+        };
+        pull.await.map_err(|error| {
+            explain_missing(&services.site, name, policy == PullPolicy::Missing, error)
+        })?;
         image = resolve(&services.images, name).await?;
     }
     let image = image.ok_or_else(|| {
-        Error::new(ErrorKind::NotFound, format!("no node has the image {name}"))
-            .with_hint("check its name, or build or pull it on any node")
+        let error = Error::new(ErrorKind::NotFound, format!("no node has the image {name}"));
+        explain_missing(
+            &services.site,
+            name,
+            true,
+            error.with_hint("check its name, or build or pull it on any node"),
+        )
     })?;
-    check_files(template, &image).map(|()| image)
+    check_files(valid, &image).map(|()| image)
+}
+
+/// Names the nodes that are down, if a registry or the cluster lacks an image that any node `could_have`.
+fn explain_missing(site: &Site, name: &str, could_have: bool, error: Error) -> Error {
+    let nodes = site.nodes();
+    let down = Vec::from_iter(
+        nodes
+            .iter()
+            .filter(|node| node.info().is_some() && node.engine.is_none())
+            .map(|node| &*node.name),
+    );
+    if down.is_empty() || !could_have {
+        return error;
+    }
+    let message = format!(
+        "no reachable node has the image {name}, and {} can have it: {error}",
+        down.join(" or ")
+    );
+    // A registry rejects the request for a repository that does not exist as it rejects wrong credentials.
+    let kind = if error.kind() == ErrorKind::NotFound {
+        ErrorKind::Unavailable
+    } else {
+        error.kind()
+    };
+    Error::new(kind, message).with_hint("start that node, or build or pull the image on another one; a rollback does not need its name")
 }
 
 /// A file in a mount would overwrite data, while the predecessor still runs.
-fn check_files(template: &Template, image: &ClusterImage) -> Result<()> {
-    for mount in image.mounts_with(&template.replica(0, "")) {
-        let mut paths = template.spec.files.iter().map(|file| &file.path);
+fn check_files(valid: &ValidSpec, image: &ClusterImage) -> Result<()> {
+    for mount in image.mounts_with(&valid.replica("")) {
+        let mut paths = valid.spec.files.iter().map(|file| &file.path);
         if let Some(path) = paths.find(|path| Path::new(path).starts_with(&mount.target)) {
             let message = format!("the file {path} would be in the mount at {}", mount.target);
             let error = Error::new(ErrorKind::InvalidInput, message);
@@ -72,16 +114,31 @@ fn foreign_owner(site: &Site, project: &str) -> Option<String> {
     owner.filter(|owner| is_foreign(owner, project))
 }
 
+/// Returns the network of a project, if the service API creates it for a container with these settings.
+pub(super) fn own_network(settings: &Settings) -> Option<String> {
+    let name = default_network(settings.labels().get(labels::PROJECT));
+    (settings.labels().is_applied() && settings.networks() == [name.clone()].into()).then_some(name)
+}
+
+/// Fails if another project owns the [network](own_network) of a container.
+fn check_owner(site: &Site, settings: &Settings) -> Result<()> {
+    let owner = foreign_owner(site, settings.labels().get(labels::PROJECT));
+    let Some((name, owner)) = own_network(settings).zip(owner) else {
+        return Ok(());
+    };
+    let error = Error::new(
+        ErrorKind::Conflict,
+        format!("the network {name} belongs to the project {owner}"),
+    );
+    Err(error.with_hint("give the project another name"))
+}
+
 /// Fails if the spec names a network that does not exist, or needs one that another project owns.
-pub(super) fn check_networks(site: &Site, template: &Template) -> Result<()> {
-    if let Some(name) = template.default_network()
-        && let Some(owner) = foreign_owner(site, &template.project)
-    {
-        let message = format!("the network {name} belongs to the project {owner}");
-        let error = Error::new(ErrorKind::Conflict, message);
-        return Err(error.with_hint("give the project another name"));
+pub(super) fn check_networks(site: &Site, valid: &ValidSpec) -> Result<()> {
+    let mut names = valid.named_networks().into_iter().peekable();
+    if names.peek().is_none() {
+        return check_owner(site, &valid.command(&[]));
     }
-    let mut names = template.named_networks().into_iter();
     let Some(name) = names.find(|name| !site.is_cluster_network(name)) else {
         return Ok(());
     };
@@ -92,22 +149,19 @@ pub(super) fn check_networks(site: &Site, template: &Template) -> Result<()> {
     Err(error.with_hint(format!("create it with arpanet2 networks create {name}")))
 }
 
-/// Creates the network of the project if the template needs it. It is not removed as long as the caller has the lease.
-pub(super) async fn hold_network(site: &Site, template: &Template) -> Result<Lease> {
-    let project = &template.project;
-    let lease = site.lock(ClusterLock::Project(project.clone())).await?;
-    let Some(name) = template.default_network() else {
+/// Creates the network of the project if a container needs it. It is not removed as long as the caller has the lease.
+pub(super) async fn hold_network(site: &Site, container: &Settings) -> Result<Lease> {
+    let project = container.labels().get(labels::PROJECT);
+    let lease = site.lock(ClusterLock::Project(project.to_owned())).await?;
+    let Some(name) = own_network(container) else {
         return Ok(lease);
     };
     networks::revive(site, &name).await?;
     let _lock = site.lock(ClusterLock::Network(name.clone())).await?;
-    check_networks(site, template)?;
+    check_owner(site, container)?;
     if !site.is_cluster_network(&name) {
         // With these labels, Compose accepts the network for its services of the same project.
-        let all = [
-            (labels::PROJECT, project.as_str()),
-            (labels::NETWORK, "default"),
-        ];
+        let all = [(labels::PROJECT, project), (labels::NETWORK, "default")];
         let mut settings = NetworkSettings::default();
         settings.labels = all
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
@@ -154,17 +208,18 @@ pub(super) async fn release_network(services: &Services, project: &str) {
     }
 }
 
-/// Creates a container with the files of its template. After a failure, no incomplete container remains on a reachable node.
+/// Creates a container with its files. After a failure, no incomplete container remains on a reachable node.
 pub(super) async fn create(
     services: &Services,
-    template: &Template,
+    files: &[Upload],
     request: ContainerRequest,
 ) -> Result<Created> {
     let created = creation::create(services, request).await?;
     let (engine, id) = (&created.engine, created.container.id());
-    if !template.archive.is_empty()
-        && let Err(error) = uploads::send(engine, id, &template.archive).await
-    {
+    for upload in files {
+        let Err(error) = uploads::send(engine, id, upload).await else {
+            continue;
+        };
         let _ = engine.remove(id, RemovalOptions::PLAIN).await;
         let error = error.context("could not write the files of the spec");
         return Err(match error.fault {

@@ -10,6 +10,7 @@ use super::{check_not_composed, provisions};
 use crate::decisions::ownership::is_foreign;
 use crate::docker::{Container, Labels, labels};
 use crate::error::{Fault, Optional, Result};
+use crate::model::DesiredState;
 use crate::model::{AnyContainer, ContainerSummary, DataKind, Removal, ServiceId, Transfer};
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::ending::End;
@@ -60,6 +61,13 @@ pub(super) async fn remove(
     if let Some(hidden) = lost.iter().find(|lost| lost.is_on_hidden_node()) {
         return Err(hidden.unreachable());
     }
+    // This comes first, so that no node repairs what the further steps remove.
+    let remove = |desired: &mut DesiredState| {
+        if desired.exists() || !members.is_empty() {
+            desired.remove();
+        }
+    };
+    inventories.change_desired(&service, remove).await?;
     let (mut report, mut volumes, mut removals) =
         (ServiceRemoval::default(), BTreeSet::new(), Vec::new());
     for (engine, list) in &answers.found {

@@ -12,7 +12,9 @@ use sha2::{Digest, Sha256};
 
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Binding, Endpoints, PENDING_SUFFIX, Settings, labels};
+use crate::files::uploads::Upload;
 use crate::model::{ServiceId, policy};
+use crate::services::revisions::Template;
 use crate::transport::Parameters;
 
 /// The labels that only arpanet2 and Compose write, by the starts of their names.
@@ -27,15 +29,15 @@ type LabelMap = BTreeMap<String, String>;
 
 /// A valid spec.
 #[derive(Debug)]
-pub(super) struct Template {
+pub(super) struct ValidSpec {
     pub(super) spec: ServiceSpec,
     pub(super) project: String,
     name: String,
     /// The spec's files as a tar archive. Empty without files.
-    pub(super) archive: Vec<u8>,
+    archive: Vec<u8>,
 }
 
-impl Template {
+impl ValidSpec {
     /// # Errors
     /// [`ErrorKind::InvalidInput`] for the first invalid setting or label.
     pub(super) fn new(spec: ServiceSpec) -> Result<Self> {
@@ -45,29 +47,29 @@ impl Template {
         let invalid = |message| Error::new(ErrorKind::InvalidInput, message);
         let archive =
             pack(&spec.files).map_err(|error| invalid(format!("invalid file: {error}")))?;
-        let template = Self {
+        let valid = Self {
             project: project.to_owned(),
             name: name.to_owned(),
             archive,
             spec,
         };
-        let given = &template.spec.container.labels;
+        let given = &valid.spec.container.labels;
         let is_reserved = |name: &&String| RESERVED_LABELS.iter().any(|own| name.starts_with(own));
         if let Some(name) = given.keys().find(is_reserved) {
             let message = format!("the label {} is reserved", Error::sanitize(name));
             return Err(invalid(message).with_hint("remove it"));
         }
-        template.check_reserved_names()?;
-        template.check_settings()?;
-        let mut all = template.serving_labels();
+        valid.check_reserved_names()?;
+        valid.check_settings()?;
+        let mut all = valid.serving_labels();
         // This value refers to a label that only the placement adds.
         all.retain(|name, value| name != label::INGRESS || value != label::ALL_PUBLISHED_PORTS);
         if let Some(problem) = label::parse(&all, None).problems.into_iter().next() {
             return Err(invalid(problem)
                 .with_hint("correct this label, or the field of the spec with the same name"));
         }
-        ContainerRequest::new("", template.replica(0, ""), Parameters::default())?;
-        Ok(template)
+        ContainerRequest::new("", valid.replica(""), Parameters::default())?;
+        Ok(valid)
     }
 
     /// Fails if nodes would mistake a replica for a keeper, or a volume for the request of another one.
@@ -126,7 +128,7 @@ impl Template {
     }
 
     /// Returns the name of the project's network, unless the spec names its networks. The name is that of Compose.
-    pub(super) fn default_network(&self) -> Option<String> {
+    fn default_network(&self) -> Option<String> {
         (self.named_networks().is_empty()).then(|| default_network(&self.project))
     }
 
@@ -146,12 +148,30 @@ impl Template {
     /// Identifies everything for whose change a replica is replaced.
     pub(super) fn revision(&self, image_id: &str) -> String {
         let mut hash = Sha256::new();
-        hash.update(json!([image_id, self.replica(0, "")]).to_string());
+        hash.update(json!([image_id, self.replica("")]).to_string());
         hash.update(&self.archive);
         hex::encode(&hash.finalize()[..16])
     }
 
-    pub(super) fn replica(&self, number: usize, revision: &str) -> Settings {
+    /// Returns the template of the revision with this image.
+    pub(super) fn template(&self, image_id: &str) -> Template {
+        Template {
+            settings: self.replica(&self.revision(image_id)),
+            version: None,
+            uploads: self.uploads(),
+            source_name: String::new(),
+            has_hook: false,
+            // The number of replicas is no part of a revision.
+            spec: Some(self.spec.clone().replicas(0)),
+        }
+    }
+
+    pub(super) fn uploads(&self) -> Vec<Upload> {
+        Vec::from_iter((!self.archive.is_empty()).then(|| Upload::at_root(&self.archive)))
+    }
+
+    /// Returns the settings of a replica, with 0 as its number.
+    pub(super) fn replica(&self, revision: &str) -> Settings {
         let container = &self.spec.container;
         let aliases = container.aliases.iter().map(|alias| alias.as_str());
         let aliases = Vec::from_iter([self.name.as_str()].into_iter().chain(aliases));
@@ -161,7 +181,7 @@ impl Template {
             &aliases,
             revision,
         );
-        settings.set_label(labels::NUMBER, number);
+        settings.set_label(labels::NUMBER, 0);
         settings.set_label(labels::ONE_OFF, "False");
         // With `always`, a stopped predecessor would return with its engine.
         let restart = match container.restart {

@@ -16,7 +16,7 @@ pub(super) fn version(members: &[Member]) -> String {
         .iter()
         .filter(|member| member.place != Place::Temporary);
     let replicas =
-        BTreeSet::from_iter(enlisted.map(|own| format!("{} {}\n", own.replica, own.revision)));
+        BTreeSet::from_iter(enlisted.map(|own| format!("{} {}\n", own.replica, own.config_hash)));
     match replicas.is_empty() {
         true => Deployment::ABSENT.to_owned(),
         false => hex::encode(&Sha256::digest(String::from_iter(replicas))[..8]),

@@ -31,6 +31,8 @@ pub(crate) const MEMORY: &str = "arpanet.placement.memory";
 pub(crate) const FILES: &str = "arpanet.placement.files";
 /// The [generation](crate::model::Generation) of a container that starts before its predecessor stops.
 pub(crate) const GENERATION: &str = "arpanet.placement.generation";
+/// The [command](crate::model::Caller) that has created the container.
+pub(crate) const CALLER: &str = "arpanet.placement.caller";
 /// The parts of the client's request that the engine has not received.
 pub(crate) const REQUEST: &str = "arpanet.placement.request";
 /// The ids by which clients can still know a container that has moved or was restored, separated by commas.
@@ -73,10 +75,20 @@ pub(crate) const CONFIG_HASH: &str = "com.docker.compose.config-hash";
 /// The same, for the id of its image.
 pub(crate) const IMAGE: &str = "com.docker.compose.image";
 
+/// Returns the nanoseconds since 1970.
+pub(crate) fn now() -> u64 {
+    let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    elapsed.as_nanos().try_into().unwrap_or(u64::MAX)
+}
+
 /// Returns a value for [`ID`]: the nanoseconds since 1970 and a random number, in hexadecimal digits.
 pub(crate) fn new_id() -> String {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    format!("{:016x}{:08x}", now.as_nanos(), rand::random::<u32>())
+    id_at(now())
+}
+
+/// Same as [`new_id`], with another time.
+pub(crate) fn id_at(time: u64) -> String {
+    format!("{time:016x}{:08x}", rand::random::<u32>())
 }
 
 /// Returns `None` for an id of version 0.1.2, which has 16 random digits.

@@ -19,3 +19,10 @@ pub(crate) use self::volume::{PENDING_SUFFIX, Volume};
 
 /// The name of the network driver of arpanet2, and of its IPAM driver.
 pub(crate) const NETWORK_DRIVER: &str = "arpanet";
+
+/// Whether a signal, given by its name or its number, ends a container. Other signals usually make a server reload. The default is SIGKILL.
+pub(crate) fn is_stop_signal(signal: &str) -> bool {
+    let signal = signal.to_uppercase();
+    ["", "2", "INT", "3", "QUIT", "9", "KILL", "15", "TERM"]
+        .contains(&signal.trim_start_matches("SIG"))
+}

@@ -46,6 +46,11 @@ impl Upload {
         Self { query, archive }
     }
 
+    /// Creates an upload that unpacks a tar archive at the root of a container.
+    pub(crate) fn at_root(archive: &[u8]) -> Self {
+        Self::new("path=%2F&noOverwriteDirNonDir=true".to_owned(), archive)
+    }
+
     /// Whether this upload repeats an earlier one, judged by the query, the first file name and the
     /// size. Compose repeats its uploads before each start.
     fn replaces(&self, earlier: &Self) -> bool {
@@ -142,11 +147,10 @@ pub(crate) async fn forward(
     Ok(response)
 }
 
-/// Unpacks a tar archive at the root of a container that has not started, and makes its node store a copy.
-pub(crate) async fn send(engine: &Engine, id: &str, archive: &[u8]) -> Result<()> {
-    let upload = Upload::new("path=%2F&noOverwriteDirNonDir=true".to_owned(), archive);
+/// Unpacks an upload in a container that has not started, and makes its node store a copy.
+pub(crate) async fn send(engine: &Engine, id: &str, upload: &Upload) -> Result<()> {
     upload.apply(engine, id).await?;
-    engine.ask(StoreUpload::with(id, &upload)).await
+    engine.ask(StoreUpload::with(id, upload)).await
 }
 
 /// Stores an upload of a container of this node.

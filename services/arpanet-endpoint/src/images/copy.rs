@@ -50,13 +50,21 @@ impl ImageCatalog {
                 return Ok(copy.local_id);
             }
         }
-        let local = local::inspect(self, id).await?;
-        let lock = ClusterLock::Image(id.to_owned(), target.node);
+        let (engine, local) = (self.site.local.clone(), local::inspect(self, id).await?);
+        self.copy_untagged(&ImageCopy { engine, local }, target)
+            .await
+    }
+
+    /// Copies an image to another engine without any of its names, and returns its id there.
+    pub(crate) async fn copy_untagged(
+        &self,
+        source: &ImageCopy,
+        target: &Engine,
+    ) -> Result<String> {
+        let lock = ClusterLock::Image(source.local.local_id.clone(), target.node);
         let _lock = self.site.lock(lock).await?;
-        let engine = self.site.local.clone();
-        let source = ImageCopy { engine, local };
         let architecture = &source.local.content.architecture;
-        let delivered = send_from(&source, target, architecture, &|_, _| {}).await??;
+        let delivered = send_from(source, target, architecture, &|_, _| {}).await??;
         if delivered.bytes > 0 {
             made::note_on(target, &delivered.local_id, None).await;
         }

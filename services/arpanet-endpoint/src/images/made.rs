@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{ImageCatalog, NoteCopy, tags};
+use super::{ImageCatalog, NoteCopy};
+use crate::docker::labels;
 use crate::transport::Engine;
 
 /// A client can rely on a lookup for this time, until its container exists.
@@ -55,7 +56,7 @@ pub(crate) async fn note(catalog: &ImageCatalog, NoteCopy { image, original }: N
         catalog.reservations.add(&image);
         let copy = MadeCopy {
             original,
-            arrived: tags::now(),
+            arrived: labels::now(),
             was_used: false,
         };
         table.copies.insert(image, copy);

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::SystemTime;
 
 use arpanet_core::blocking::PersistedValue;
 use serde::{Deserialize, Serialize};
@@ -13,6 +12,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use super::made::MadeCopy;
 use super::origin::{Identity, Origin};
+use crate::docker::labels::now;
 use crate::transport::state_file;
 
 /// The event of setting a tag. A copy inherits the tagging of its original. The greatest tagging in
@@ -197,12 +197,6 @@ impl Tags {
         self.witness(&tagging);
         tagging
     }
-}
-
-/// Returns the nanoseconds since 1970.
-pub(crate) fn now() -> u64 {
-    let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    elapsed.as_nanos().try_into().unwrap_or(u64::MAX)
 }
 
 /// Returns a name as engines list it: without the default registry, and with the default tag. A digest replaces the tag.

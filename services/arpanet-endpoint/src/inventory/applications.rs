@@ -14,16 +14,19 @@ use arpanet_core::{Cluster, NodeAddr};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::desired::stand_in;
 use super::discovered::Discovered;
 use super::outlook::Outlook;
 use super::snapshot::{ContainerSet, Presence, Snapshot, Source};
 use super::{Inventories, records, vanished};
 use crate::docker::{Labels, labels};
 use crate::error::{Error, Result};
+use crate::model::RunState;
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, EngineInfo, Generation, Order, Place, Protection,
     Removals, Transfer, Transfers, VolumeSummary,
 };
+use crate::model::{Difference, StoredRevision, by_service};
 use crate::transport::peer_requests;
 
 /// Changes within this time are handled together on a node without an endpoint.
@@ -121,7 +124,11 @@ pub async fn observe_applications(cluster: Cluster) -> arpanet_core::Result<()> 
         removals.stops.retain(|stop| {
             !(members.iter()).any(|member| member.inventory.settled.contains(&stop.id))
         });
-        let snapshot = Snapshot::new(&cluster, members, removals);
+        let mut snapshot = Snapshot::new(&cluster, members, removals);
+        let roster = cluster.discovery().roster().await.unwrap_or_default();
+        snapshot.lacks_inventories = roster
+            .holders()
+            .any(|holder| !discovered.is_up(holder.node));
         hide(&cluster, &snapshot);
         apply(&cluster, snapshot);
         sleep(OBSERVER_INTERVAL).await;
@@ -201,6 +208,62 @@ fn summarize(snapshot: &Snapshot) -> Applications {
         let condition = Condition::caused(ServingState::Lost, cause);
         entries.push(Entry::new(vanished.node, &vanished.container, condition));
     }
+    let (desired, mut stand_ins) = (snapshot.desired(), Vec::new());
+    let containers = by_service(entries.iter().map(|entry| entry.container));
+    let mut conditions = BTreeMap::new();
+    for (name, state) in &desired {
+        for difference in state.compare(containers.get(name).map_or(&[], Vec::as_slice)) {
+            match difference {
+                Difference::Missing(number) if !snapshot.lacks_inventories => {
+                    stand_ins.extend(stand_in(state, number, snapshot.local))
+                }
+                Difference::Stopped(known) | Difference::Outdated(known) => {
+                    _ = conditions.insert(&known.id, difference)
+                }
+                _ => {}
+            }
+        }
+    }
+    for Entry {
+        container,
+        condition,
+        ..
+    } in &mut entries
+    {
+        let is_moving = || {
+            transfers
+                .open
+                .iter()
+                .any(|transfer| transfer.has_container(container.key()))
+        };
+        let run_state = || {
+            desired
+                .get(&container.managed_service()?.to_string())?
+                .run_state(container.number())
+        };
+        let is_stopped = || {
+            container.place() == Place::Current && matches!(run_state(), Some(RunState::Stopped(_)))
+        };
+        match (conditions.get(&container.id), condition.state) {
+            (Some(Difference::Stopped(_)), ServingState::Stopped) if !is_moving() => {
+                *condition = Condition::caused(ServingState::Crashed, Cause::StoppedOutside);
+            }
+            (Some(Difference::Outdated(_)), ServingState::Running) => {
+                *condition = Condition::caused(ServingState::Running, Cause::Outdated)
+            }
+            // The events of a stop can be lost in a crash of the engine.
+            (None, ServingState::Crashed) if is_stopped() => {
+                *condition = Condition::new(ServingState::Stopped)
+            }
+            _ => {}
+        }
+    }
+    let missing = Condition::caused(ServingState::Lost, Cause::Missing);
+    entries.extend(
+        stand_ins
+            .iter()
+            .map(|own| Entry::new(own.node, &own.container, missing.clone())),
+    );
     let mut services = BTreeMap::<_, Vec<_>>::new();
     for entry in entries {
         if let Some(service) = entry.container.service() {
@@ -219,6 +282,14 @@ fn summarize(snapshot: &Snapshot) -> Applications {
             .filter(|labels| !labels.is_global_copy())
             .peekable();
         service.is_applied = originals.peek().is_some() && originals.all(Labels::is_applied);
+        if let Some(state) = desired.get(&service.name) {
+            service.history = state
+                .history()
+                .iter()
+                .map(StoredRevision::describe)
+                .collect();
+            service.overruled = state.overruled().map(StoredRevision::describe);
+        }
         applications.services.push(service);
     }
     applications
@@ -447,7 +518,9 @@ impl Inventories {
         }));
         let absent = self.absent(&nodes).into_iter();
         sources.extend(absent.map(|(node, last)| Source::new(node, Presence::Former, last)));
-        Snapshot::new(&self.site.cluster, sources, removals)
+        let mut snapshot = Snapshot::new(&self.site.cluster, sources, removals);
+        snapshot.lacks_inventories = nodes.iter().any(|node| node.inventory.is_none());
+        snapshot
     }
 
     /// Same as [`Cluster::applications`], without the moment that [`report`] takes after a change.

@@ -22,6 +22,23 @@ pub(crate) enum Owner {
     Arrival(NodeAddr, String),
 }
 
+impl Owner {
+    const REVISION_PREFIX: &str = "revision ";
+
+    /// Returns the owner of an image in the history of a service. It is stored as a recipe, so that version 0.1.4 can read and release it.
+    pub(crate) fn of_revision(image_id: &str) -> Self {
+        Self::Recipe(format!("{}{image_id}", Self::REVISION_PREFIX))
+    }
+
+    /// Returns the id of the image if this is [`of_revision`](Self::of_revision).
+    pub(crate) fn revision_image(&self) -> Option<&str> {
+        match self {
+            Self::Recipe(id) => id.strip_prefix(Self::REVISION_PREFIX),
+            _ => None,
+        }
+    }
+}
+
 /// The objects that are kept for one owner.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -15,6 +15,7 @@ use super::records::Records;
 use super::{Inventories, cause, vanished};
 use crate::docker::{Container, Json, NETWORK_DRIVER, PENDING_SUFFIX, Status, Volume, mounts};
 use crate::error::Result;
+use crate::model::Caller;
 use crate::model::{
     AnyContainer, ContainerSummary, DataKind, EngineInfo, Inventory, Place, ServiceId, Vanished,
     VolumeSummary,
@@ -26,7 +27,7 @@ use crate::transport::{Request, Selection};
 const MAX_LISTED_IDS: usize = 50;
 /// Limits the records of a host whose jobs each mount a new directory.
 const MAX_PATHS: usize = 1_000;
-/// A container of a service counts as crashed if nothing has started it within this time.
+/// A container without a [`Caller`] counts as abandoned if nothing has started it within this time.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The parts of the inventory that are outdated.
@@ -249,7 +250,10 @@ impl LocalInventory {
                 is_marked_ready: inventories.site.cluster.is_marked_ready(id),
                 stopped_at: self.stops.get(id).copied(),
                 is_dismissed: changes.are_dismissed,
-                is_overdue: now - since >= START_TIMEOUT,
+                is_abandoned: match Caller::of(listed.labels()) {
+                    Some(caller) => inventories.ended_callers.lock().contains(&caller),
+                    None => now - since >= START_TIMEOUT,
+                },
                 previous: self.inventory.containers.get(id),
                 is_first_list: changes.info.is_some(),
                 downtime: changes.downtime.as_ref(),

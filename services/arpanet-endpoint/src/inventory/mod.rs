@@ -4,9 +4,11 @@
 //! stay known after a restart of the whole cluster.
 
 pub(crate) mod applications;
+mod callers;
 pub(crate) mod cause;
 pub(crate) mod claims;
 mod crashes;
+pub(crate) mod desired;
 mod discovered;
 mod downtime;
 pub(crate) mod duplicates;
@@ -46,6 +48,7 @@ use self::records::Records;
 use crate::docker::labels;
 use crate::error::{Error, Result};
 use crate::images::ImageCatalog;
+use crate::model::{Caller, Capability, DesiredState, DesiredStates};
 use crate::model::{Inventory, Removal, Removals, Stop, Transfer, Transfers, Vanished};
 use crate::transport::{Nodes, Site, state_file};
 
@@ -72,6 +75,8 @@ pub(crate) struct StoredState {
     /// The oldest settlement is first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     settled: Vec<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    desired: Arc<DesiredStates>,
 }
 
 impl StoredState {
@@ -82,6 +87,7 @@ impl StoredState {
         inventory.transfers.clone_from(&self.transfers);
         inventory.vanished.clone_from(&self.vanished);
         inventory.settled = self.settled.iter().cloned().collect();
+        inventory.desired = Arc::clone(&self.desired);
     }
 }
 
@@ -127,6 +133,8 @@ pub(crate) struct Inventories {
     health: parking_lot::Mutex<EngineHealth>,
     crashes: parking_lot::Mutex<Crashes>,
     last_seen: parking_lot::Mutex<LastSeen>,
+    /// The commands that have ended without starting a container of this node.
+    ended_callers: parking_lot::Mutex<BTreeSet<Caller>>,
     /// The key of this node. After its removal, the roster has none, or already that with which it joins again.
     key: Option<NodePublicKey>,
     /// See [`StoredState::former`].
@@ -151,7 +159,20 @@ impl Inventories {
         let own = state.nodes.iter().find(|node| node.address == local);
         let mut inventory =
             own.map_or_else(Inventory::default, |own| records::decode(&own.records));
-        state.apply_to(&mut inventory);
+        if inventory
+            .info
+            .iter()
+            .any(|info| info.capability() < Capability::DESIRED_STATE)
+        {
+            // An earlier release has run on this node since it has stored these states.
+            let suspend = |state: &mut StoredState| {
+                Arc::make_mut(&mut state.desired)
+                    .values_mut()
+                    .for_each(DesiredState::suspend)
+            };
+            stored.change(suspend).await?;
+        }
+        stored.get().apply_to(&mut inventory);
         inventory.stuck_removals.clear();
         inventory.failed_takeovers.clear();
         if own.is_some_and(|own| own.key.zip(key).is_some_and(|(old, new)| old != new)) {
@@ -174,6 +195,7 @@ impl Inventories {
             health: Default::default(),
             crashes: Default::default(),
             last_seen: Default::default(),
+            ended_callers: Default::default(),
             former: Default::default(),
             // A removed node keeps its key, so that it notices the next one.
             key: key.or(own.and_then(|own| own.key)),
@@ -183,6 +205,8 @@ impl Inventories {
         tracker::start(Arc::clone(&inventories), peers).await?;
         site.spawn(engine_health::run(Arc::clone(&inventories)));
         site.spawn(vanished::follow(Arc::clone(&inventories)));
+        site.spawn(desired::follow(Arc::clone(&inventories)));
+        site.spawn(callers::follow(Arc::clone(&inventories)));
         site.spawn(publisher::run(Arc::clone(&inventories), images));
         Ok(inventories)
     }

@@ -212,14 +212,26 @@ pub(super) fn is_urgent(old: &Inventory, new: &Inventory) -> bool {
     urgent_parts(old) != urgent_parts(new) || old.containers.values().any(must_not_fail_over)
 }
 
-/// Returns all but the containers without data, and the kept networks.
+/// Returns all but the containers without data, the kept networks, and the desired states of Compose.
 fn urgent_parts(inventory: &Inventory) -> impl PartialEq {
     #[rustfmt::skip]
     let Inventory {
-        containers, kept_networks: _, info, volumes, paths, removals, stops, failed_takeovers, stuck_removals, transfers, vanished, settled,
+        containers, kept_networks: _, info, volumes, paths, removals, stops, failed_takeovers, stuck_removals, transfers, vanished, settled, desired,
     } = inventory;
+    // Only the services of `apply` are repaired, so only their earlier states could bring a container back.
+    let repaired = Vec::from_iter(
+        desired
+            .values()
+            .filter(|state| state.versions.is_applied || !state.exists()),
+    );
     let with_data = Vec::from_iter(containers.values().filter(|known| known.data.is_some()));
-    let reports = (failed_takeovers, stuck_removals, vanished, settled);
+    let reports = (
+        failed_takeovers,
+        stuck_removals,
+        vanished,
+        settled,
+        repaired,
+    );
     (
         with_data, info, volumes, paths, removals, stops, transfers, reports,
     )

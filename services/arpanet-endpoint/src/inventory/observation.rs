@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use arpanet_core::application::Cause;
 use arpanet_core::application::ServingState;
 use arpanet_core::health::ContainerHealth;
 use arpanet_core::label;
@@ -11,12 +12,13 @@ use time::OffsetDateTime;
 
 use super::downtime::Downtime;
 use crate::docker::{Container, Json, Labels, labels};
+use crate::model::OriginalRequest;
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, Data, Defect, Details, Generation, Order, Place,
 };
 
 /// The limits of a summary, so that it fits into a record.
-const MAX_LABELS: usize = 23;
+const MAX_LABELS: usize = 24;
 const MAX_LABEL_BYTES: usize = 600;
 const MAX_DATA_BYTES: usize = 2_000;
 /// The labels that a summary leaves out, because they are long, can be secret, or are added in a normal form.
@@ -48,8 +50,8 @@ pub(super) struct Observation<'a> {
     pub(super) stopped_at: Option<i64>,
     /// Whether a client has just stopped it, although it was not running. Engines send no event for that.
     pub(super) is_dismissed: bool,
-    /// Whether it has had enough time for its first start.
-    pub(super) is_overdue: bool,
+    /// Whether no command will request its first start any more.
+    pub(super) is_abandoned: bool,
     /// See [`Details::has_exited`].
     pub(super) has_exited: bool,
     pub(super) is_crash_loop: bool,
@@ -85,15 +87,28 @@ impl Observation<'_> {
         let networks = (listed.networks()).filter_map(|name| cluster_networks.get(name).cloned());
         let networks = networks.chain(networks_of_labels(listed.labels()));
         let created = listed.json["Created"].as_i64().unwrap_or_default();
+        let condition = self.condition();
+        // The events of a stop can precede this agent. A job then counts as stopped unless it has exited with 0.
+        let has_stop = self.stopped_at.is_some()
+            || self.is_dismissed
+            || listed.exit_code().is_some_and(|code| code != 0);
+        let is_stopped_by_command = condition.state == ServingState::Stopped
+            && ((has_stop && !self.has_exited)
+                || self
+                    .previous
+                    .is_some_and(ContainerSummary::is_stopped_by_command));
         ContainerSummary {
             id: listed.id().to_owned(),
             name: listed.name().to_owned(),
-            image: listed.image_name().to_owned(),
+            image: OriginalRequest::of(listed.labels())
+                .image
+                .unwrap_or_else(|| listed.image_name().to_owned()),
             created,
             is_running: listed.is_running(),
             labels: summary_labels(listed.labels()).into(),
             details: Some(Details {
-                condition: self.condition(),
+                condition,
+                is_stopped_by_command,
                 finished: self.finished(),
                 has_exited: self.has_exited,
                 networks: networks.filter(|_| first.is_some()).collect(),
@@ -138,8 +153,8 @@ impl Observation<'_> {
             // It has started since the list, and its event is on the way.
             None if inspected.is_running() => Condition::new(ServingState::Created),
             None if !self.has_moved_stopped() => {
-                match self.is_overdue || was(ServingState::Crashed).is_some() {
-                    true => Condition::failed(ServingState::Crashed, "has not been started"),
+                match self.is_abandoned || was(ServingState::Crashed).is_some() {
+                    true => Condition::caused(ServingState::Crashed, Cause::Interrupted),
                     false => Condition::new(ServingState::Created),
                 }
             }

@@ -9,11 +9,9 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 use super::local::Changes;
+use crate::docker::is_stop_signal;
 use crate::docker::{Json, Labels};
 use crate::model::{ContainerSummary, Inventory, ServiceId};
-
-/// SIGINT, SIGQUIT, SIGKILL and SIGTERM. Other signals usually make a server reload.
-const STOP_SIGNALS: [&str; 4] = ["2", "3", "9", "15"];
 
 /// The effect of an event on its container. One command causes several events, so the inventory often has the effect already.
 #[derive(Debug, PartialEq, Eq)]
@@ -132,8 +130,7 @@ impl Queue {
 /// Returns the container and the time of an event that a command such as `docker stop` has caused.
 pub(super) fn stop_command(event: &Value) -> Option<(String, i64)> {
     let (action, actor) = (event["Action"].text(), &event["Actor"]);
-    let signal = actor["Attributes"]["signal"].as_str();
-    let is_kill = action == "kill" && signal.is_none_or(|signal| STOP_SIGNALS.contains(&signal));
+    let is_kill = action == "kill" && is_stop_signal(actor["Attributes"]["signal"].text());
     let time = event["timeNano"].as_i64()?;
     (is_kill || action == "stop").then(|| (actor["ID"].text().to_owned(), time))
 }

@@ -12,6 +12,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::model::DesiredState;
 use crate::model::{
     AnyContainer, ContainerSummary, EngineInfo, Inventory, UsedPath, Vanished, VolumeSummary,
     stable_hash,
@@ -100,6 +101,7 @@ pub(super) fn encode(inventory: &Inventory, earlier: &Records) -> Records {
     add_lists(&mut records, "kept-networks", networks);
     let settled = inventory.settled.iter().map(|id| (id, id));
     add_lists(&mut records, "settled", settled);
+    add_lists(&mut records, "desired", &*inventory.desired);
     for key in earlier.keys() {
         if is_volatile(key) {
             records
@@ -236,6 +238,10 @@ pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inv
         kept_networks: items(records, "kept-networks").collect(),
         vanished: by_key(vanished, |report| &report.id),
         settled: items(records, "settled").collect(),
+        desired: by_key(items::<DesiredState>(records, "desired"), |state| {
+            &state.name
+        })
+        .into(),
     }
 }
 

@@ -9,6 +9,7 @@ use arpanet_core::{Cluster, NodeAddr};
 
 use super::duplicates::{self, Contender, UNRANKED};
 use crate::model::{AnyContainer, ContainerSummary, Inventory, Removals, Transfer, Transfers};
+use crate::model::{Capability, DesiredStates, merge_states};
 
 /// Containers by their node and name.
 pub(crate) type ContainerSet = BTreeSet<(NodeAddr, String)>;
@@ -47,6 +48,9 @@ pub(super) struct Snapshot {
     pub(super) transfers: Transfers,
     pub(super) failover_settings: FailoverSettings,
     pub(super) has_quorum: bool,
+    pub(super) local: NodeAddr,
+    /// Whether a member has no inventory here, so that its containers are unknown.
+    pub(super) lacks_inventories: bool,
 }
 
 #[derive(Debug, Default)]
@@ -69,11 +73,27 @@ impl Snapshot {
             removals,
             failover_settings: cluster.failover_settings(),
             has_quorum: cluster.has_quorum(),
+            lacks_inventories: false,
+            local: cluster.local_node(),
         }
     }
 
     pub(super) fn members(&self) -> impl Iterator<Item = &Source> + Clone {
         self.sources.iter().filter(|source| source.is_member())
+    }
+
+    /// Returns the desired states, unless a member has an earlier release.
+    pub(super) fn desired(&self) -> DesiredStates {
+        let mut infos = self
+            .members()
+            .filter_map(|member| member.inventory.info.as_ref());
+        match infos.all(|info| info.capability() >= Capability::DESIRED_STATE) {
+            true => merge_states(
+                self.members()
+                    .flat_map(|member| member.inventory.desired.values()),
+            ),
+            false => DesiredStates::new(),
+        }
     }
 
     /// Returns the hidden containers, and those that a client has stopped while they were lost.

@@ -20,6 +20,7 @@ use super::discovered::Discovered;
 use super::node_files::{self, Backlog, Contents, NodeFiles};
 use super::records::{self, ContainerLists, Records};
 use super::{Inventories, StoredNode, vanished};
+use crate::model::DesiredState;
 use crate::model::Inventory;
 use crate::transport::{Engine, Node, NodeSource, Nodes, Route};
 
@@ -277,11 +278,29 @@ impl Tracker {
         let current = self.read_inventory(address, key, is_up);
         match (&earlier, &current) {
             (Some(old), Some(new)) if Arc::ptr_eq(old, new) => {}
-            (Some(old), Some(new)) => self.note_change(address, node_files::is_urgent(old, new)),
+            (Some(old), Some(new)) => {
+                self.keep_desired_states(address, old, new);
+                self.note_change(address, node_files::is_urgent(old, new));
+            }
             (_, Some(_)) => self.note_change(address, true),
             _ => {}
         }
         current
+    }
+
+    /// Makes sure that the desired states of another node outlast a change of its inventory.
+    fn keep_desired_states(&self, node: NodeAddr, old: &Inventory, new: &Inventory) {
+        let is_kept = |copy: &&DesiredState| {
+            new.desired
+                .get(&copy.name)
+                .is_some_and(|later| later == *copy || later.includes(copy))
+        };
+        let dropped = Vec::from_iter(old.desired.values().filter(|copy| !is_kept(copy)).cloned());
+        if !dropped.is_empty() && node != self.inventories.site.local.node {
+            self.inventories
+                .site
+                .spawn(Arc::clone(&self.inventories).adopt_lost(dropped));
+        }
     }
 
     fn note_change(&mut self, node: NodeAddr, is_urgent: bool) {
@@ -329,6 +348,7 @@ impl Tracker {
         let shared = Arc::clone(&self.inventories);
         let name = shared.site.nodes.borrow().name(address);
         let given_up = vanished::with_node(address, &name, inventory);
+        self.keep_desired_states(address, inventory, &Inventory::default());
         if address != shared.site.local.node && !given_up.is_empty() {
             // A report waits for the lock of the local inventory. That must not delay the tracker,
             // so the report runs in its own task.

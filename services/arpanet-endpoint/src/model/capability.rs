@@ -16,5 +16,7 @@ impl Capability {
     pub(crate) const KEEPERS: Self = Self(3);
     /// Version 0.1.5 ignores the variable `WEAVE_CIDR` in the containers of the service API.
     pub(crate) const PLAIN_VARIABLES: Self = Self(4);
-    pub(crate) const LATEST: Self = Self::PLAIN_VARIABLES;
+    /// Version 0.1.5 also stores the desired state of each service.
+    pub(crate) const DESIRED_STATE: Self = Self(5);
+    pub(crate) const LATEST: Self = Self::DESIRED_STATE;
 }

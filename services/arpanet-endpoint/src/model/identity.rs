@@ -4,6 +4,7 @@ use arpanet_core::label;
 use arpanet_core::replacement::Suffix;
 
 use super::Generation;
+use super::{Caller, stable_hash};
 use crate::docker::{Container, Labels, labels};
 
 /// The service to which a container belongs.
@@ -23,6 +24,12 @@ impl ServiceId {
             project: project.to_owned(),
             name: name.to_owned(),
         }
+    }
+
+    /// Reads `PROJECT/SERVICE`.
+    pub(crate) fn from_name(name: &str) -> Self {
+        let (project, name) = name.split_once('/').unwrap_or_default();
+        Self::in_project(project, name)
     }
 
     /// Returns labels that all its containers have, and that others can have, too.
@@ -160,6 +167,15 @@ pub(crate) fn split_temporary_of<'a>(
     (!starts_with_project && labels.get(labels::REPLICA) != name).then_some((predecessor, replica))
 }
 
+/// Returns the [revision](AnyContainer::revision) of a container with these labels.
+pub(crate) fn revision_of(all_labels: Labels<'_>) -> String {
+    let (settings, image) = (
+        all_labels.get(labels::CONFIG_HASH),
+        all_labels.get(labels::IMAGE),
+    );
+    format!("{:014x}", stable_hash(&format!("{settings} {image}")))
+}
+
 /// A container of an engine or of an inventory. Both have the same identity.
 pub(crate) trait AnyContainer {
     fn id(&self) -> &str;
@@ -197,6 +213,33 @@ pub(crate) trait AnyContainer {
 
     fn generation(&self) -> Option<Generation> {
         Generation::of(self.labels())
+    }
+
+    /// Returns the time in its key, in nanoseconds since 1970, or else 0.
+    fn placed_at(&self) -> u64 {
+        labels::time_of_id(self.key()).unwrap_or_default()
+    }
+
+    /// Returns the number of its replica in a project, or else 0.
+    fn number(&self) -> u32 {
+        self.labels().parse(labels::NUMBER).unwrap_or_default()
+    }
+
+    /// Identifies the version of its service in a project.
+    fn revision(&self) -> String {
+        revision_of(self.labels())
+    }
+
+    /// Whether a client of Docker's API has created it, and neither the service API, nor a move or a failover.
+    fn is_from_client(&self) -> bool {
+        !Caller::is_api(self.labels()) && !self.generation().is_some_and(|own| own.order.is_move())
+    }
+
+    /// Returns its service if that has a desired state: an endpoint has created the container as a replica in a project.
+    fn managed_service(&self) -> Option<ServiceId> {
+        Some(self.unit()).filter(|service| {
+            service.project().is_some() && self.is_placed() && !self.labels().is_command()
+        })
     }
 
     /// Returns its service if `arpanet2 status` shows that. A single container counts only with ingress ports.

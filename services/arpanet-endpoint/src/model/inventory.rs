@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::application::{EngineFault, StuckRemoval};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::DesiredStates;
 use super::{Access, AnyContainer, Capability, ContainerSummary, DataKind, Transfer};
 use crate::docker::ApiVersions;
 
@@ -38,6 +40,8 @@ pub(crate) struct Inventory {
     pub(crate) vanished: BTreeMap<String, Vanished>,
     /// The ids of the latest disappearances that need no attention, and of the [stops](Stop) that this node has applied.
     pub(crate) settled: BTreeSet<String>,
+    /// The desired states that this node has written, or has adopted from a node that is down.
+    pub(crate) desired: Arc<DesiredStates>,
 }
 
 impl Inventory {

@@ -6,6 +6,7 @@ use arpanet_core::{AppAddr, NodeAddr};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::Caller;
 use super::{AnyContainer, ContainerSummary, Place, addresses};
 use crate::docker::{Container, Json, Labels, Status, labels};
 
@@ -92,8 +93,16 @@ pub(crate) struct Member {
     pub(crate) replica: String,
     pub(crate) place: Place,
     pub(crate) generation: Generation,
-    /// Identifies the version of its service. Empty outside of a project.
+    /// See [`AnyContainer::number`].
+    pub(crate) number: u32,
+    /// The value of its label [`labels::CONFIG_HASH`].
+    pub(crate) config_hash: String,
+    /// See [`AnyContainer::revision`].
     pub(crate) revision: String,
+    /// Whether the service API has created it, also as a rollback of a service of Compose.
+    pub(crate) is_from_api: bool,
+    /// Whether it has arrived with sidecars. Only known from an engine.
+    pub(crate) has_sidecars: bool,
     /// See [`Labels::is_applied`].
     pub(crate) is_applied: bool,
     /// Whether it has a [membership](Labels::membership).
@@ -138,7 +147,11 @@ impl Member {
             replica: container.replica().to_owned(),
             place: container.place(),
             generation: container.generation().unwrap_or_default(),
-            revision: container.labels().get(labels::CONFIG_HASH).to_owned(),
+            number: container.number(),
+            revision: container.revision(),
+            config_hash: container.labels().get(labels::CONFIG_HASH).to_owned(),
+            is_from_api: Caller::is_api(container.labels()) || container.labels().is_applied(),
+            has_sidecars: container.labels().sidecars().next().is_some(),
             is_applied: container.labels().is_applied(),
             is_in_group: container.labels().membership().is_some(),
             former_addresses: addresses::of_label(container.labels()),
@@ -152,14 +165,15 @@ impl Member {
 
     /// Whether any node can start it as a successor. One of Compose can still lack its secrets, or wait for a migration.
     pub(crate) const fn is_complete(&self) -> bool {
-        self.generation.order.is_move() || self.is_applied
+        self.generation.order.is_move() || self.is_from_api
     }
 
     /// Returns the hint for a client whose deploy has not ended.
     pub(crate) const fn repetition(&self) -> &'static str {
-        match self.is_applied {
-            true => "apply the service again",
-            false => "run docker compose up again",
+        match (self.is_applied, self.is_from_api) {
+            (true, _) => "apply the service again",
+            (false, true) => "repeat the rollback",
+            (false, false) => "run docker compose up again",
         }
     }
 

@@ -2,9 +2,11 @@
 
 mod access;
 pub(crate) mod addresses;
+mod caller;
 mod capability;
 mod condition;
 mod data;
+mod desired;
 mod identity;
 mod inventory;
 mod member;
@@ -15,12 +17,17 @@ mod ties;
 mod transfer;
 
 pub use self::access::Access;
+pub(crate) use self::caller::{Caller, CallerKind};
 pub(crate) use self::capability::Capability;
 pub(crate) use self::condition::{Condition, Defect};
 pub(crate) use self::data::{DISPOSABLE_HINT, Data, DataKind, data_of};
+pub(crate) use self::desired::{
+    DesiredState, DesiredStates, Difference, NUMBER_MARK, PendingRollout, RunState, StoredRevision,
+    by_service, merge_states, name_pattern,
+};
 pub(crate) use self::identity::{
-    AnyContainer, NO_PREDECESSOR, Place, ServiceId, split_temporary, split_temporary_of,
-    temporary_name,
+    AnyContainer, NO_PREDECESSOR, Place, ServiceId, revision_of, split_temporary,
+    split_temporary_of, temporary_name,
 };
 pub(crate) use self::inventory::{
     EngineInfo, Inventory, Removal, Removals, Stop, UsedPath, Vanished, VolumeSummary, stable_hash,

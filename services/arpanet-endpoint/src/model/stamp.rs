@@ -7,6 +7,7 @@ use arpanet_core::{AppAddr, NodeAddr, label};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::Caller;
 use super::{Generation, addresses, split_temporary};
 use crate::docker::{Labels, Settings, labels};
 
@@ -65,6 +66,7 @@ pub(crate) struct Stamp {
     pub(crate) group: String,
     pub(crate) project_home: Option<NodeAddr>,
     pub(crate) generation: Option<Generation>,
+    pub(crate) caller: Option<Caller>,
     pub(crate) former_addresses: Vec<AppAddr>,
     pub(crate) former_id: String,
     pub(crate) files: String,
@@ -97,6 +99,7 @@ impl Stamp {
             (labels::HOME, self.project_home.map(|home| home.to_string())),
             (labels::MEMORY, memory.map(|bytes| bytes.to_string())),
             (labels::GENERATION, generation),
+            (labels::CALLER, self.caller.as_ref().map(Caller::to_label)),
             (label::FORMER_ADDRESSES, Some(former_addresses)),
             (labels::FORMER_IDS, Some(self.former_id)),
             (labels::FILES, Some(self.files)),

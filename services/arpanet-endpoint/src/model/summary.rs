@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::application::Cause;
 use arpanet_core::application::ServingState;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -40,6 +41,9 @@ pub(crate) struct Details {
     /// Whether it has ended without a command, while the agent was following it. Its restart policy can have hidden that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_exited: bool,
+    /// Whether a command has ended its last run, through an endpoint or on its engine's own socket.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_stopped_by_command: bool,
     /// The list is cut if it would not fit into a record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) data: Vec<Data>,
@@ -158,6 +162,22 @@ impl ContainerSummary {
 
     pub(crate) fn has_data(&self, kind: DataKind, name: &str) -> bool {
         self.data_of_kind(kind).any(|own| own == name)
+    }
+
+    /// See [`Details::is_stopped_by_command`].
+    pub(crate) fn is_stopped_by_command(&self) -> bool {
+        (self.details.as_ref()).is_some_and(|details| details.is_stopped_by_command)
+    }
+
+    /// Whether it has never run, and its [caller](super::Caller) has ended.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        (self.details.as_ref())
+            .is_some_and(|details| details.condition.cause == Some(Cause::Interrupted))
+    }
+
+    /// Whether nothing has tried to start it yet.
+    pub(crate) fn is_unstarted(&self) -> bool {
+        self.state() == ServingState::Created || self.is_abandoned()
     }
 
     /// Whether it has the condition [`Condition::interrupted`].

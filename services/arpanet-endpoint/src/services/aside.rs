@@ -6,14 +6,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::replacement::Suffix;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::builder::stored_request;
+use super::revisions;
+use super::successor::Changes;
 use super::{Services, spares, successor};
 use crate::docker::Container;
+use crate::docker::Settings;
 use crate::docker::labels::{self, ASIDE_SUFFIX};
 use crate::error::{Fault, Optional, Result};
 use crate::model::{AnyContainer, ServiceId, means, temporary_name};
+use crate::model::{Generation, Place, split_temporary_of};
 use crate::transport::requests::Refresh;
 use crate::transport::{RemovalOptions, Selection, peer_requests};
 
@@ -29,17 +35,27 @@ peer_requests! {
     POST "aside/return" since KEEPERS: Reinstate(container: String, replica: String) -> ();
     /// Creates a sidecar again for another `owner`, and returns its new id.
     POST "aside/rejoin" since KEEPERS: Rejoin(container: String, owner: String) -> String;
+    /// Turns a successor that has not started into one that stops first when a client starts it. Returns its new id.
+    POST "aside/postpone" since DESIRED_STATE: Postpone(container: String, generation: Generation, owner: String) -> String;
 }
 
 /// The inspections of the containers that are set aside, and since when this process knows them, by their ids.
 #[derive(Debug, Default)]
-pub(super) struct Registry(Mutex<BTreeMap<String, (Container, Instant)>>);
+pub(crate) struct Registry(Mutex<BTreeMap<String, (Container, Instant)>>);
 
 impl Registry {
     fn add(&self, container: Container) {
         self.0
             .lock()
             .insert(container.id().to_owned(), (container, Instant::now()));
+    }
+
+    /// Returns the names of their replicas.
+    pub(crate) fn replicas(&self) -> Vec<String> {
+        let all = self.0.lock();
+        all.values()
+            .map(|(own, _)| own.name().trim_end_matches(ASIDE_SUFFIX).to_owned())
+            .collect()
     }
 
     /// Whether one of them has this id or key.
@@ -59,6 +75,7 @@ pub(crate) async fn set_aside(services: Arc<Services>, request: SetAside) -> Res
     if container.name() == name {
         return Ok(());
     }
+    revisions::before_setting_aside(&services, id).await;
     if inventories.claims.has_spare(container.key()) {
         spares::give_up(inventories, container.key()).await?;
     }
@@ -92,7 +109,29 @@ pub(crate) async fn reinstate(
     services: Arc<Services>,
     Reinstate { container, replica }: Reinstate,
 ) -> Result<()> {
-    services.site.local.rename(&container, &replica).await?;
+    let (site, engine) = (&services.site, &services.site.local);
+    engine.rename(&container, &replica).await?;
+    // The inspection of the registry can be from after a restart of the agent, and then lacks the restart policy.
+    let earlier = services
+        .aside
+        .0
+        .lock()
+        .get(&container)
+        .map(|(own, _)| own.clone())
+        .unwrap_or_default();
+    let requested = stored_request(site, &earlier)
+        .await
+        .map(|request| request.settings);
+    if let Some(settings) = [Some(earlier.settings()), requested]
+        .into_iter()
+        .flatten()
+        .find(Settings::has_restart_policy)
+        .filter(Settings::outlasts_stop)
+    {
+        engine
+            .set_restart_policy(&container, Some(&settings))
+            .await?;
+    }
     let refresh = Refresh {
         container: vec![container.clone()],
         stopped: true,
@@ -111,18 +150,51 @@ pub(crate) async fn rejoin(
         owner,
     }: Rejoin,
 ) -> Result<String> {
-    let (site, engine) = (&services.site, &services.site.local);
-    engine.stop(&id).await?;
-    let earlier = engine.inspect(&id).await?;
+    services.site.local.stop(&id).await?;
+    let earlier = services.site.local.inspect(&id).await?;
+    let changes = Changes {
+        owner: Some(owner),
+        ..Changes::default()
+    };
+    replace(&services, &earlier, earlier.name(), &changes).await
+}
+
+/// Handles [`Postpone`]. An engine cannot give an existing container another label.
+pub(crate) async fn postpone(services: Arc<Services>, request: Postpone) -> Result<String> {
+    let earlier = services.site.local.inspect(&request.container).await?;
+    let replica = split_temporary_of(earlier.name(), earlier.labels())
+        .map_or(earlier.name(), |(_, replica)| replica);
+    let changes = Changes {
+        owner: Some(request.owner).filter(|id| !id.is_empty()),
+        labels: [(labels::GENERATION.to_owned(), request.generation.to_label())].into(),
+    };
+    replace(
+        &services,
+        &earlier,
+        &Suffix::Next.append(replica, earlier.key()),
+        &changes,
+    )
+    .await
+}
+
+/// Creates a container that does not run again, and removes the earlier one.
+async fn replace(
+    services: &Services,
+    earlier: &Container,
+    name: &str,
+    changes: &Changes,
+) -> Result<String> {
+    let (site, engine, id) = (&services.site, &services.site.local, earlier.id());
     spares::give_up(&services.inventories, earlier.key()).await?;
-    let temporary = temporary_name(&id, earlier.name());
-    let new = successor::recreate(site, &earlier, &temporary, Some(&owner)).await?;
-    engine.remove_in_engine(&id, RemovalOptions::PLAIN).await?;
-    engine.rename(&new, earlier.name()).await?;
-    services
-        .inventories
-        .refresh_containers(&[&id, &new])
-        .await?;
+    let temporary = temporary_name(id, Place::of(name, earlier.labels(), false).0);
+    let new = successor::recreate(site, earlier, &temporary, changes).await?;
+    if let Err(error) = engine.remove_in_engine(id, RemovalOptions::PLAIN).await {
+        // A client has started it meanwhile.
+        let _ = engine.remove_in_engine(&new, RemovalOptions::PLAIN).await;
+        return Err(error);
+    }
+    engine.rename(&new, name).await?;
+    services.inventories.refresh_containers(&[id, &new]).await?;
     Ok(new)
 }
 

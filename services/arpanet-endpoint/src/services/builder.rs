@@ -9,6 +9,7 @@ use crate::docker::{ApiVersion, Container, Endpoints, Settings, labels};
 use crate::error::Result;
 use crate::files::uploads::{self, Upload};
 use crate::model::AnyContainer;
+use crate::model::Caller;
 use crate::networks;
 use crate::transport::store::{self, Stored};
 use crate::transport::{Engine, Parameters, RemovalOptions, Site, peer_requests};
@@ -86,7 +87,11 @@ impl Blueprint<'_> {
         let mut settings = self.settings.clone();
         let further = match self.purpose {
             // A client of Docker's API gets the engine's own answer to several networks.
-            Purpose::Request { .. } if !settings.labels().is_applied() => Endpoints::new(),
+            Purpose::Request { .. }
+                if !(settings.labels().is_applied() || Caller::is_api(settings.labels())) =>
+            {
+                Endpoints::new()
+            }
             _ => settings.take_further_endpoints(),
         };
         let creation = engine.create(self.name, self.parameters, &settings);

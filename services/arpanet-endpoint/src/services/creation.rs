@@ -16,6 +16,7 @@ use crate::docker::{Container, labels};
 use crate::error::{Error, Fault, Result};
 use crate::files::copies;
 use crate::inventory::{Found, Inventories};
+use crate::model::ServiceId;
 use crate::model::{AnyContainer, Place, Removal};
 use crate::networks;
 use crate::transport::{
@@ -116,7 +117,9 @@ async fn remove_abandoned(inventories: &Inventories, request: &ContainerRequest)
 }
 
 async fn place_and_create(services: &Services, survey: &Survey, lease: &Lease) -> Result<Created> {
-    let key = labels::new_id();
+    // The desired state compares the time in the key with its generations.
+    let service = ServiceId::of(&survey.request.name, survey.request.labels());
+    let key = labels::id_at(services.inventories.desired(&service).next_generation());
     // Each plan must count the containers of those before, so they are made one at a time.
     let plan = {
         let mut creations = services.creations.lock();

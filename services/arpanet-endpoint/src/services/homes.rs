@@ -24,7 +24,7 @@ pub(super) struct Handover {
 }
 
 pub(super) async fn hand_over(cluster: &Cluster, from: NodeAddr, to: NodeAddr) -> Result<()> {
-    let time = labels::time_of_id(&labels::new_id()).unwrap_or_default();
+    let time = labels::now();
     let key = format!("{RECORD_PREFIX}{from}");
     let value = json!(Handover { to, time });
     Ok(cluster.put_record(&key, &value.to_string()).await?)

@@ -43,7 +43,10 @@ impl Duty for ImageCopies {
         }
         let used = inventories.listed_images();
         for (id, copy) in &table.copies {
-            if used.contains(id) || keepers::keeps_image(inventories, id) {
+            if used.contains(id)
+                || keepers::keeps_image(inventories, id)
+                || services.holdings.has_image(id)
+            {
                 if !copy.was_used {
                     let mut table = catalog.tags.lock().await;
                     table

@@ -6,6 +6,7 @@
 //! - [`replacement`] hands a name over from one container to the next, for deploys, moves and failover.
 //! - [`relocation`] moves containers, and fails them over.
 //! - [`global`] gives each node a copy of a container, and [`aside`] keeps one that Compose has removed.
+//! - [`revisions`] keeps the templates, images and logs of the earlier versions of each service.
 //! - The [`reconciler`] runs everything that no request is waiting for.
 
 pub(crate) mod addresses;
@@ -15,16 +16,17 @@ pub(crate) mod creation;
 pub(crate) mod global;
 mod homes;
 mod image_copies;
-mod interrupted;
+
 pub(crate) mod ports;
 pub(crate) mod recipe;
-mod reconciler;
+pub(crate) mod reconciler;
 #[cfg(test)]
 mod released_state;
 pub(crate) mod relocation;
 pub(crate) mod removals;
 pub(crate) mod replacement;
 mod restarts;
+pub(crate) mod revisions;
 pub(crate) mod spares;
 pub(crate) mod start;
 mod stops;
@@ -56,7 +58,8 @@ pub(crate) struct Services {
     dependencies: parking_lot::Mutex<BTreeMap<String, Arc<Dependencies>>>,
     /// The ids of this node's sidecars, with those of their owners, as of the last [survey](recipe::neighbours).
     owners: parking_lot::Mutex<BTreeMap<String, String>>,
-    aside: aside::Registry,
+    pub(crate) aside: aside::Registry,
+    pub(crate) holdings: revisions::custody::Holdings,
     /// A start that prefers addresses holds this exclusively, until its container has them.
     starts: Arc<tokio::sync::RwLock<()>>,
 }
@@ -76,6 +79,7 @@ impl Services {
             dependencies: Default::default(),
             owners: Default::default(),
             aside: Default::default(),
+            holdings: Default::default(),
             starts: Arc::default(),
         });
         source::resume(&services.inventories).await;

@@ -248,13 +248,24 @@ fn data_obstacle(inspected: &Container) -> Option<String> {
     })
 }
 
-/// Prefers the request that has created a container to the settings of its inspection.
-fn describe(site: &Site, inspected: Container, request: Option<&StoredRequest>) -> Emigrant {
+/// Returns the settings of a container. The request that has created it is preferred to its inspection.
+pub(super) fn requested_settings(
+    inspected: &Container,
+    request: Option<&StoredRequest>,
+) -> Settings {
     let current = inspected.settings();
     let mut settings = request.map_or(&current, |own| &own.settings).clone();
-    let refusal = settings.refusal();
     settings.normalize();
     settings.update_from(&current);
+    settings
+}
+
+fn describe(site: &Site, inspected: Container, request: Option<&StoredRequest>) -> Emigrant {
+    let (current, settings) = (
+        inspected.settings(),
+        requested_settings(&inspected, request),
+    );
+    let refusal = request.map_or(&current, |own| &own.settings).refusal();
     Emigrant {
         node: site.local.node,
         dependencies: Dependencies::of(&current),

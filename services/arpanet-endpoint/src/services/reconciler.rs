@@ -11,7 +11,6 @@ use tokio::time::sleep;
 use super::Services;
 use super::global::spread::Originals;
 use super::image_copies::ImageCopies;
-use super::interrupted::InterruptedReplicas;
 use super::relocation::deputies::Deputies;
 use super::relocation::failover::Failover;
 use super::relocation::standby::Standby;
@@ -19,13 +18,15 @@ use super::relocation::transfer::arrivals::Arrivals;
 use super::removals::PendingRemovals;
 use super::replacement::upkeep::Upkeep;
 use super::restarts::Restarts;
+use super::revisions::custody::Custody;
+use super::revisions::recorder::Recorder;
 use super::spares::Spares;
 use super::stops::PendingStops;
 use super::sweep::Sweep;
 
 /// When a duty must look again.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Wake {
+pub(crate) enum Wake {
     After(Duration),
     /// When any node or its inventory changes, or else after this time.
     AtChange(Option<Duration>),
@@ -37,7 +38,7 @@ pub(super) enum Wake {
     AtSpareChange(Option<Duration>),
 }
 
-pub(super) trait Duty: Default + Send + 'static {
+pub(crate) trait Duty: Default + Send + 'static {
     /// Runs once, before the first pass.
     fn prepare(&mut self, _services: &Services) -> impl Future<Output = ()> + Send {
         async {}
@@ -57,12 +58,14 @@ pub(super) fn start(services: &Arc<Services>) {
     run::<Arrivals>(services);
     run::<Originals>(services);
     run::<Restarts>(services);
-    run::<InterruptedReplicas>(services);
+    run::<Recorder>(services);
+    run::<Custody>(services);
     run::<ImageCopies>(services);
     run::<Sweep>(services);
 }
 
-fn run<D: Duty>(services: &Arc<Services>) {
+/// Runs a duty until the endpoint stops.
+pub(crate) fn run<D: Duty>(services: &Arc<Services>) {
     let shared = Arc::clone(services);
     services.site.spawn(async move {
         let (site, mut duty) = (&shared.site, D::default());

@@ -11,11 +11,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::reconciler::{Duty, Wake};
+use super::successor::Changes;
 use super::{Services, successor};
 use crate::docker::{Container, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::{Inventories, Owner, cause};
 use crate::keepers;
+use crate::model::Caller;
 use crate::model::{AnyContainer, ContainerSummary, Order, Place, temporary_name};
 use crate::transport::requests::Refresh;
 use crate::transport::store::{self, Stored};
@@ -171,11 +173,17 @@ async fn restore(inventories: &Inventories, spare: &Container) -> Result<Option<
     if engine.inspect(&name).await.is_ok() {
         return Ok(None);
     }
-    let id = match successor::recreate(site, spare, &name, None).await {
+    let id = match successor::recreate(site, spare, &name, &Changes::default()).await {
         // If a prune overtakes a rename, Docker keeps the new name reserved until its restart.
         Err(error) if error.fault == Fault::NameInUse && engine.lacks(&name).await => {
             let (replica, _) = Place::of(&name, spare.labels(), false);
-            successor::recreate(site, spare, &temporary_name(spare.id(), replica), None).await?
+            successor::recreate(
+                site,
+                spare,
+                &temporary_name(spare.id(), replica),
+                &Changes::default(),
+            )
+            .await?
         }
         created => created?,
     };
@@ -249,8 +257,8 @@ async fn maintain(inventories: &Inventories, key: &str, age: Duration) -> Result
         // No client will start it, and it has the only copy of its data.
         (Place::Current, Some(Order::MoveStopFirst)) => true,
         (Place::Current, _) => !has_run && age < START_TIMEOUT,
-        // Each restoration would otherwise delay the removal of an abandoned successor.
-        (Place::Temporary, _) => age < CHECK_INTERVAL * 2,
+        // Without a caller, each restoration would delay the removal of an abandoned successor.
+        (Place::Temporary, _) => Caller::of(current.labels()).is_some() || age < CHECK_INTERVAL * 2,
         _ => true,
     };
     match is_needed || is_leaving(inventories, key) {

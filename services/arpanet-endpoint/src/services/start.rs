@@ -51,7 +51,7 @@ impl Inspected<'_> {
     }
 
     /// Same as [`start`](Self::start), for a step that is repeated while the engine is unreachable. The inner error is that of any other failure.
-    pub(super) async fn try_start(self, preferred: &[AppAddr]) -> Result<Result<(), String>> {
+    pub(crate) async fn try_start(self, preferred: &[AppAddr]) -> Result<Result<(), String>> {
         let parameters = Parameters::default();
         match self
             .engine

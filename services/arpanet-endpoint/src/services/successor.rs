@@ -1,5 +1,7 @@
 //! Creates a container on this node that stands for an earlier one: for one of another node, or for one that a prune has removed.
 
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::PathBuf;
 
@@ -159,19 +161,34 @@ impl Successor<'_> {
     }
 }
 
+/// The differences between a container and the one that [stands for it](recreate).
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Changes {
+    /// The id of its owner, if it is a sidecar that gets another one.
+    pub(crate) owner: Option<String>,
+    pub(crate) labels: BTreeMap<String, String>,
+}
+
 /// Creates an inspected container of this node again, with its volumes, and returns its new id. Clients can still use the earlier one.
-///
-/// A sidecar gets the `owner` with this id, or else keeps its own.
 pub(super) async fn recreate(
     site: &Site,
     spare: &Container,
     name: &str,
-    owner: Option<&str>,
+    changes: &Changes,
 ) -> Result<String> {
     let (mut settings, mut original) = (spare.settings(), OriginalRequest::of(spare.labels()));
-    if let Some(owner) = owner.or(settings.owner()).map(str::to_owned) {
+    if let Some(owner) = changes
+        .owner
+        .as_deref()
+        .or(settings.owner())
+        .map(str::to_owned)
+    {
         settings.set_owner(&owner);
     }
+    changes
+        .labels
+        .iter()
+        .for_each(|(name, value)| settings.set_label(name, value));
     for mount in spare.data_volumes() {
         settings.pin_volume(&mount, true);
     }

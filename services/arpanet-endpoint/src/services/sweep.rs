@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::reconciler::{Duty, Wake};
+use super::revisions::logs;
 use super::{Services, aside};
 use crate::model::AnyContainer;
 use crate::transport::store::{self, Stored};
@@ -33,6 +34,15 @@ impl Duty for Sweep {
             found.is_some_and(|(_, known)| known.deputies().contains(&site.local.node))
         };
         store::sweep(site, Stored::Recipe, is_deputy).await;
+        let states = services.inventories.all_desired();
+        let templates = BTreeSet::from_iter(
+            states
+                .values()
+                .flat_map(|state| state.kept_revisions())
+                .map(|revision| &*revision.template),
+        );
+        store::sweep(site, Stored::Template, |digest| templates.contains(digest)).await;
+        logs::sweep(site, &states).await;
         if inventory.info.is_some() {
             aside::remove_obsolete(services).await;
             let keys = BTreeSet::from_iter(inventory.containers.values().map(AnyContainer::key));

@@ -38,7 +38,10 @@ pub(crate) enum ClusterLock {
     /// One command moves containers at a time.
     #[display("moves")]
     Moves,
-    /// One client of the service API changes a service at a time.
+    /// One node undoes an interrupted command of this project.
+    #[display("recovery {_0}")]
+    Recovery(String),
+    /// One task changes the revision of a service at a time.
     #[display("apply {_0}")]
     Apply(ServiceId),
     /// One member of a [group](crate::services::replacement::groups) is replaced at a time.
@@ -80,6 +83,8 @@ pub(crate) enum ClusterLock {
 pub(crate) enum LocalLock<'a> {
     /// A task continues the deploy of this service. It never waits for this lock, and takes that of the service afterwards.
     Resumption(&'a ServiceId),
+    /// The same for a task that repairs this service.
+    Repair(&'a ServiceId),
     /// A task changes the staging volumes with this id.
     Transfer(&'a str),
     /// A task drains and stops the container with this id.
@@ -92,6 +97,8 @@ pub(crate) enum LocalLock<'a> {
     Uploads(&'a str),
     /// Each export of this volume has a reference to the mutex, and no task locks it.
     Export(&'a str),
+    /// The [command](super::OpenCall) with this id has a reference to the mutex, and no task locks it.
+    Call(&'a str),
     /// A task starts or removes the keeper with this name, or writes the program of keepers.
     Keeper(&'a str),
 }

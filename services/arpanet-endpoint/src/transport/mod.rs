@@ -2,6 +2,7 @@
 //!
 //! HTTP ends here. The layers that decide and reconcile call the typed methods of an [`Engine`], and send [typed requests](peer).
 
+mod calls;
 mod engine;
 pub(crate) mod history;
 mod host;
@@ -24,6 +25,7 @@ pub(crate) mod state_file;
 pub(crate) mod store;
 pub(crate) mod traffic;
 
+pub(crate) use self::calls::{IsCallOpen, OpenCall, RECONNECTION_TIME};
 pub(crate) use self::engine::{Engine, PEER_PREFIX};
 pub use self::host::EngineHost;
 pub(crate) use self::host::LocalHost;

@@ -1,5 +1,5 @@
-//! The requests, recipes, uploads, departures and spares on this node's disk. They contain secrets, so only
-//! root can enter their directory.
+//! The requests, recipes, templates and other files of containers on this node's disk. They contain secrets, so only root can enter
+//! their directory.
 
 use std::io;
 use std::path::PathBuf;
@@ -35,6 +35,10 @@ pub(crate) enum Stored {
     Departure,
     /// A [spare](crate::services::spares), by the key of its container.
     Spare,
+    /// The [template](crate::services::revisions::Template) of a revision, by its digest.
+    Template,
+    /// The end of the [log](crate::services::revisions::logs) of a removed container.
+    Log,
 }
 
 fn path(site: &Site, kind: Stored, id: &str) -> Result<PathBuf> {

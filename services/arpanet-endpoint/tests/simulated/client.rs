@@ -163,7 +163,7 @@ pub(crate) fn archive(files: &[(&str, &str)]) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3_000);
 
 pub(crate) struct Docker {
     connect: Box<dyn Fn() -> DuplexStream>,
@@ -171,6 +171,8 @@ pub(crate) struct Docker {
     trace_id: Mutex<Option<u128>>,
     /// The time that each request for a stop needs to arrive.
     pub(crate) stop_delay: Duration,
+    /// The number of requests until one is delayed, and its delay.
+    pub(crate) delay: Mutex<Option<(usize, Duration)>>,
     /// The responses to creations.
     pub(crate) created: Mutex<Vec<Value>>,
     /// The ids in the removals that were accepted.
@@ -183,6 +185,7 @@ impl Docker {
             connect: Box::new(connect),
             trace_id: Mutex::default(),
             stop_delay: Duration::ZERO,
+            delay: Mutex::default(),
             created: Mutex::default(),
             removed: Mutex::default(),
         }
@@ -224,6 +227,13 @@ impl Docker {
             .unwrap_or_default();
         if line.ends_with("/stop") && !self.stop_delay.is_zero() {
             tokio::time::sleep(self.stop_delay).await;
+        }
+        let is_due = |(remaining, _): &mut (usize, Duration)| {
+            std::mem::replace(remaining, remaining.saturating_sub(1)) == 0
+        };
+        let delay = self.delay.lock().take_if(is_due);
+        if let Some((_, time)) = delay {
+            tokio::time::sleep(time).await;
         }
         let headers = self.headers();
         let response = call_with_headers(&headers, (self.connect)(), line, body.into());

@@ -208,7 +208,15 @@ impl Compose {
     }
 
     pub(crate) async fn up(&self, project: &[Spec], version: usize) -> Outcome {
-        self.create(project, version).await?;
+        self.docker.begin_compose_run();
+        // Compose keeps a connection until it ends.
+        let _connection = self.docker.send_and_keep_open("GET /_ping").await;
+        self.create_in_run(project, version).await?;
+        self.start(project).await
+    }
+
+    /// The second half of `up`, or `compose start`.
+    pub(crate) async fn start(&self, project: &[Spec]) -> Outcome {
         let listed = &self.docker.project().await;
         let started = &BTreeMap::from_iter(
             project
@@ -247,9 +255,13 @@ impl Compose {
     }
 
     pub(crate) async fn create(&self, project: &[Spec], version: usize) -> Outcome {
+        self.docker.begin_compose_run();
+        self.create_in_run(project, version).await
+    }
+
+    async fn create_in_run(&self, project: &[Spec], version: usize) -> Outcome {
         let (docker, mut first_ids, mut stopped) =
             (&self.docker, BTreeMap::<_, String>::new(), Vec::new());
-        docker.begin_compose_run();
         let existing = docker.project().await;
         for spec in project {
             let service = spec.service(version, spec.owner.map(|name| &*first_ids[name]));

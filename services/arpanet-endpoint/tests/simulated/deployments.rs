@@ -21,17 +21,17 @@ use crate::cluster::{IMAGES, SimulatedCluster, wait};
 
 const SLOW: &str = IMAGES[1].0;
 
-fn web(image: &str, version: &str) -> ServiceSpec {
+pub(crate) fn web(image: &str, version: &str) -> ServiceSpec {
     let container = ContainerSpec::image(image).env("VERSION", version);
     ServiceSpec::new("shop/web", container.ingress("8080:80".parse().unwrap())).replicas(3)
 }
 
-fn database(version: &str) -> ServiceSpec {
+pub(crate) fn database(version: &str) -> ServiceSpec {
     let container = ContainerSpec::image("healthy").env("VERSION", version);
     ServiceSpec::new("shop/db", container.mount("data:/data".parse().unwrap()))
 }
 
-fn version_of(container: &Container) -> &str {
+pub(crate) fn version_of(container: &Container) -> &str {
     let variable = container.body["Env"][0].as_str().unwrap();
     variable.trim_start_matches("VERSION=")
 }
@@ -46,7 +46,7 @@ impl SimulatedCluster {
     }
 
     /// Returns the name, the version and the state of each container of these hosts.
-    fn versions(&self, hosts: &[usize]) -> Vec<String> {
+    pub(crate) fn versions(&self, hosts: &[usize]) -> Vec<String> {
         let containers = hosts.iter().flat_map(|host| self.hosts[*host].containers());
         let mut all = Vec::from_iter(
             containers.map(|own| format!("{} {} {}", own.name, version_of(&own), own.state)),
@@ -70,7 +70,7 @@ impl SimulatedCluster {
     }
 }
 
-fn running(version: &str) -> Vec<String> {
+pub(crate) fn running(version: &str) -> Vec<String> {
     Vec::from_iter((1..=3).map(|number| format!("shop-web-{number} {version} running")))
 }
 
@@ -618,7 +618,7 @@ async fn a_call_sees_the_records_that_no_task_has_handled_yet() {
     let (api, node) = (cluster.api(0), cluster.node(0));
     let replicas = || {
         let deployment = api.get("shop/web").now_or_never().unwrap().unwrap();
-        deployment.replicas.len()
+        deployment.running
     };
     assert_eq!(replicas(), 3);
 

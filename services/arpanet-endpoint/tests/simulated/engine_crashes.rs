@@ -29,7 +29,7 @@ async fn crash(cluster: &SimulatedCluster, seconds: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_replicas_of_apply_return_unless_a_client_has_stopped_them() {
+async fn the_replicas_of_apply_return_unless_a_client_of_the_cluster_has_stopped_them() {
     for restart in [
         RestartPolicy::Always,
         RestartPolicy::No,
@@ -46,19 +46,16 @@ async fn the_replicas_of_apply_return_unless_a_client_has_stopped_them() {
             crash(&cluster, 3).await;
             if !has_agent {
                 cluster.start_endpoint(1).await;
-                wait(10).await;
+                wait(20).await;
             }
             assert_eq!(
                 running(&cluster, 1),
-                ["shop-web-3"],
+                ["shop-web-2", "shop-web-3"],
                 "{restart:?} {has_agent}"
             );
-            // With this policy, only the lost events have shown that the other replicas were stopped on purpose.
-            if restart != RestartPolicy::OnFailure {
-                assert_eq!(cluster.status(0).await, "");
-            }
-
-            cluster.engine(1).act("stop", "shop-web-3").await.unwrap();
+            assert_eq!(cluster.status(0).await, "");
+            cluster.docker(2).act("stop", "shop-web-2").await.unwrap();
+            cluster.docker(1).act("kill", "shop-web-3").await.unwrap();
             cluster.power_off(1).await;
             cluster.power_on(1).await;
             wait(30).await;

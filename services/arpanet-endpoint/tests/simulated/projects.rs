@@ -1,5 +1,6 @@
 //! A deploy is never worse than on one engine: a good version comes up, and after a failed `up`, each service that ran still runs.
 
+use arpanet_core::deployment::PastVersion;
 use arpanet_testkit::engine::Container;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -117,7 +118,7 @@ pub(crate) fn assert_runs(
     }
 }
 
-async fn assert_comes_up(
+pub(crate) async fn assert_comes_up(
     cluster: &SimulatedCluster,
     compose: &Compose,
     project: &[Spec],
@@ -259,23 +260,17 @@ async fn a_writer_returns_only_after_the_end_of_a_migration() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_returns_after_a_mere_creation_or_an_up_that_has_succeeded() {
+async fn nothing_returns_after_an_up_that_has_succeeded() {
     let cluster = &SimulatedCluster::with_images().await;
     let (mut project, compose) = ([Spec::server("worker")], Compose::new(cluster, 0, false));
     let test = async {
         assert_comes_up(cluster, &compose, &project, 1).await;
-        compose.create(&project, 2).await.unwrap();
-        compose.docker.inspect("shop-worker-1").await.unwrap();
-        wait(60).await;
-        assert!(all(cluster).iter().all(|it| !it.is_running()));
-        assert_eq!(compose.docker.project().await.len(), 1);
-        assert_comes_up(cluster, &compose, &project, 2).await;
         project[0].flaw = Some(Flaw::Exits);
         compose.up(&project, 3).await.unwrap();
         compose.docker.begin_compose_run();
         compose.docker.project().await;
         compose.docker.inspect("shop-worker-1").await.unwrap();
-        wait(10).await;
+        wait(60).await;
         assert_eq!(containers(cluster), ["shop-worker-1 3 restarting"]);
     };
     with_programs(cluster, test).await;
@@ -290,28 +285,22 @@ async fn the_log_of_a_successor_that_has_failed_a_wait_stays_available() {
         assert_comes_up(cluster, &compose, &project, 1).await;
         project[0].flaw = Some(Flaw::Exits);
         compose.up(&project, 2).await.unwrap_err();
+        compose.docker.begin_compose_run();
         assert_eq!(compose.docker.project().await.len(), 1);
-        assert_eq!(
-            containers(cluster),
-            [
-                "shop-worker-1 1 running",
-                "shop-worker-1.set-aside 2 exited"
-            ]
-        );
-        cluster
-            .docker(0)
-            .send("GET /containers/shop-worker-1.set-aside/logs?stderr=1")
+        assert_eq!(containers(cluster), ["shop-worker-1 1 running"]);
+        let lines = cluster
+            .api(0)
+            .past_logs("shop/worker", PastVersion::Failed)
             .await
             .unwrap();
-        wait(3_700).await;
-        assert_eq!(containers(cluster), ["shop-worker-1 1 running"]);
+        assert_eq!(lines[0].replica, "shop-worker-1");
     };
     with_programs(cluster, test).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_stalls_while_it_waits_for_a_dependency_has_not_given_up() {
-    for (stall, is_connected, version) in [(10, true, 2), (10, false, 1), (60, true, 1)] {
+    for (stall, is_connected) in [(10, true), (600, true), (10, false)] {
         let cluster = &SimulatedCluster::with_images().await;
         let project = [
             Spec::server("db"),
@@ -333,19 +322,14 @@ async fn a_client_that_stalls_while_it_waits_for_a_dependency_has_not_given_up()
             let connection = docker.send_and_keep_open(&inspection).await;
             let _pool = is_connected.then_some(connection);
             wait(stall).await;
-            // A client that returns too late learns the cause.
-            if is_connected && version == 1 {
-                let texts = [
-                    "Compose stopped sending requests",
-                    "`docker compose up` again",
-                ];
-                assert_refused(docker.send(&inspection).await, &texts);
-            }
             // Another user looks at the project meanwhile.
             cluster.docker(0).project().await;
-            let started = docker.act("start", find("worker")).await;
-            assert_eq!(started.is_ok(), version == 2, "{stall}: {started:?}");
-            assert_runs(cluster, &project[1], Some(version), &stall.to_string());
+            let has_returned = all(cluster)
+                .iter()
+                .any(|it| it.name == "shop-worker-1" && it.is_running());
+            assert_eq!(has_returned, !is_connected, "{stall}");
+            docker.act("start", find("worker")).await.unwrap();
+            assert_runs(cluster, &project[1], Some(2), &stall.to_string());
         };
         with_programs(cluster, test).await;
     }

@@ -155,7 +155,7 @@ async fn the_return_of_the_container_settles_it_until_the_next_forget() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_container_that_a_command_has_stopped_or_removed_is_no_problem() {
+async fn a_container_that_a_client_of_the_cluster_has_stopped_or_removed_is_no_problem() {
     for command in [
         "stop and prune",
         "crash and rm",
@@ -165,14 +165,14 @@ async fn a_container_that_a_command_has_stopped_or_removed_is_no_problem() {
         let mut cluster = start().await;
         match command {
             "stop and prune" => {
-                cluster.engine(2).act("stop", DATABASE).await.unwrap();
+                cluster.docker(0).act("stop", DATABASE).await.unwrap();
                 cluster.prune(2).await;
             }
             "crash and rm" => {
                 crash(&cluster).await;
-                cluster.engine(2).remove(DATABASE, "").await.unwrap();
+                cluster.docker(0).remove(DATABASE, "").await.unwrap();
             }
-            "rm -f" => cluster.engine(2).remove(DATABASE, "force=1").await.unwrap(),
+            "rm -f" => cluster.docker(0).remove(DATABASE, "force=1").await.unwrap(),
             _ => {
                 cluster.power_off(2).await;
                 cluster.docker(0).remove(DATABASE, "force=1").await.unwrap();

@@ -36,6 +36,10 @@ impl FakeEngine {
             _ => true,
         };
         let ailment = *changes.wait_for(works).await.unwrap();
+        let creation_delay = self.state().creation_delay;
+        if path.ends_with("/containers/create") && !creation_delay.is_zero() {
+            sleep(creation_delay).await;
+        }
         if let Some(Ailment::Slow(time)) = ailment.filter(|_| !path.ends_with("/_ping")) {
             sleep(time).await;
         }

@@ -117,7 +117,7 @@ impl Container {
             _ => "Created".to_owned(),
         };
         json!({
-            "Id": self.id, "Names": [format!("/{}", self.name)], "Image": self.body["Image"], "Labels": self.body["Labels"],
+            "Id": self.id, "Names": [format!("/{}", self.name)], "Image": self.body["Image"], "ImageID": self.image, "Labels": self.body["Labels"],
             "Created": self.created.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs(),
             "State": self.state, "Status": status, "Mounts": self.mounts, "NetworkSettings": self.networks(),
         })

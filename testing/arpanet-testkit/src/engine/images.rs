@@ -61,6 +61,11 @@ impl EngineState {
                 self.images.insert(id.clone(), image);
                 Ok((200, json!({"status": id})))
             }
+            ("POST", [name, "tag"]) => {
+                let id = text(&self.image(name).ok_or_else(|| missing(name))?["Id"]).to_owned();
+                self.tag_image(&id, &request.query["repo"]);
+                Ok((201, Value::Null))
+            }
             // As with `--all`.
             ("POST", ["prune"]) => {
                 for id in Vec::from_iter(self.images.keys().cloned()) {
@@ -70,6 +75,18 @@ impl EngineState {
             }
             ("DELETE", [name]) => {
                 let image = self.image(name).ok_or_else(|| missing(name))?;
+                let has_other_tags = image["RepoTags"]
+                    .as_array()
+                    .is_some_and(|tags| tags.len() > 1);
+                let is_used = self
+                    .containers
+                    .values()
+                    .any(|container| image["Id"] == *container.image);
+                if image["Id"] != *name && (has_other_tags || (is_used && request.is_true("force")))
+                {
+                    self.untag_image(name);
+                    return Ok((200, json!([{"Untagged": name}])));
+                }
                 self.remove_image(text(&image["Id"]))
             }
             _ => Err((
@@ -92,12 +109,40 @@ impl EngineState {
         }
     }
 
+    /// Gives an image a name, and takes that from another image, as a build does.
+    pub fn tag_image(&mut self, id: &str, name: &str) {
+        self.untag_image(name);
+        if let Some(tags) = self
+            .images
+            .get_mut(id)
+            .and_then(|image| image["RepoTags"].as_array_mut())
+        {
+            tags.push(with_tag(name).into());
+        }
+        self.emit("image", "tag", id, &json!({"name": with_tag(name)}));
+    }
+
+    fn untag_image(&mut self, name: &str) {
+        for tags in self
+            .images
+            .values_mut()
+            .filter_map(|image| image["RepoTags"].as_array_mut())
+        {
+            tags.retain(|tag| *tag != with_tag(name));
+        }
+    }
+
     /// Returns an image by its name or its id.
     pub(super) fn image(&self, name: &str) -> Option<Value> {
-        let tag = with_tag(name);
+        let tag = Value::from(with_tag(name));
         let mut images = self.images.values();
         images
-            .find(|image| image["Id"] == name || image["RepoTags"][0] == tag)
+            .find(|image| {
+                image["Id"] == name
+                    || image["RepoTags"]
+                        .as_array()
+                        .is_some_and(|tags| tags.contains(&tag))
+            })
             .cloned()
     }
 

@@ -91,6 +91,8 @@ pub struct EngineState {
     pub refuses_removals: bool,
     /// A volume whose removal fails, as if a disk were mounted at its directory.
     pub busy_volume: Option<String>,
+    /// The time that each creation of a container takes, as if its image had to be copied first.
+    pub creation_delay: Duration,
     /// The `X-Registry-Auth` with which the registry describes any image. It serves no pulls.
     pub registry_credentials: Option<String>,
     /// The method and the path of each request so far, without the version.
@@ -138,6 +140,7 @@ impl FakeEngine {
             registry_credentials: None,
             requests: Vec::new(),
             response_bytes: 0,
+            creation_delay: Duration::ZERO,
             execs: BTreeSet::new(),
             ailment: watch::Sender::default(),
             pause: None,

@@ -1,7 +1,9 @@
 //! Distinguishes the run of Compose that changes a project from the clients that only look at it.
 
+use arpanet_core::NodeAddr;
 use hyper::header::USER_AGENT;
 
+use crate::model::{Caller, CallerKind};
 use crate::transport::Request;
 
 /// The sender of a request.
@@ -26,6 +28,18 @@ impl Client {
 
     pub(crate) const fn is_compose(self) -> bool {
         matches!(self, Self::Compose { .. })
+    }
+
+    /// Returns the caller for its steps in a new command.
+    pub(super) fn new_caller(self, node: NodeAddr) -> Caller {
+        match self.trace_id() {
+            Some(trace_id) => Caller {
+                node,
+                kind: CallerKind::Compose,
+                id: format!("{trace_id:x}"),
+            },
+            None => Caller::new(node, CallerKind::Anonymous),
+        }
     }
 
     pub(super) const fn trace_id(self) -> Option<u128> {

@@ -1,14 +1,14 @@
 //! All that the endpoint assumes about Compose.
 //!
 //! To replace a container, Compose creates a successor under a temporary name, stops and removes the predecessor, renames the successor,
-//! and starts it later. For a successor that starts first, the endpoint skips the stop and the removal ([`recreations`]), and gives it the
+//! and starts it later. For a successor that starts first, the endpoint skips the stop and the removal ([`is_recreation`]), and gives it the
 //! suffix `next` in place of the name. Its start then begins the [deploy](crate::services::replacement::groups::deploy). The [`view`]
 //! decides which of the containers a client sees meanwhile. [`command`] follows an `up` as a whole, across its services.
 //! The reads of another [`Client`] affect neither.
 
 mod client;
 pub(super) mod command;
-pub(super) mod recreations;
+mod runs;
 pub(super) mod view;
 
 use futures_util::future::join_all;
@@ -16,7 +16,6 @@ use hyper::Method;
 
 pub(crate) use self::client::Client;
 use super::DockerApi;
-use crate::decisions::creation::Predecessor;
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Container, Json, labels};
 use crate::error::Result;
@@ -24,6 +23,7 @@ use crate::files::uploads;
 use crate::model::{
     AnyContainer, EngineInfo, Member, Place, Transfer, split_temporary_of, temporary_name,
 };
+use crate::model::{Caller, CallerKind, ContainerSummary, RunState};
 use crate::services::builder::NoteHook;
 use crate::services::replacement::ending::{self, End};
 use crate::services::replacement::members;
@@ -39,18 +39,44 @@ pub(super) fn predecessor_of(request: &ContainerRequest) -> Option<String> {
     (!request.project.is_empty()).then(|| id.to_owned())
 }
 
-/// Prepares for the stop and the removal of the predecessor, which follow the creation of a successor.
-pub(super) async fn expect_end(
+/// Whether a client's stop or removal of a container is a step of its recreation, and must leave it running for its successor.
+fn is_recreation(nodes: &Nodes, container: &dyn AnyContainer, client: Client) -> bool {
+    let is_own_successor = |known: &ContainerSummary| match Caller::of(known.labels()) {
+        Some(caller) if caller.kind == CallerKind::Compose => {
+            [Place::Temporary, Place::Next].contains(&known.place())
+                && caller == client.new_caller(caller.node)
+        }
+        Some(caller) if caller.kind.is_api() => false,
+        // Without a trace id, the request of any client can be that step.
+        _ => known.place() == Place::Temporary && known.is_from_client() && !known.is_abandoned(),
+    };
+    let mut successors = nodes
+        .containers()
+        .filter(|known| known.is_unstarted() && known.id != container.id());
+    successors.any(|known| known.replica() == container.replica() && is_own_successor(known))
+}
+
+/// Records a client's stop of a container in the desired state, unless the client replaces it.
+pub(super) async fn note_stop(
     api: &DockerApi,
-    predecessor: &Predecessor,
+    container: &(dyn AnyContainer + Sync),
     client: Client,
-) -> Result<()> {
-    match predecessor {
-        Predecessor::Ordinary => {}
-        Predecessor::Lost(id) => api.stopped.insert(id),
-        Predecessor::Overlapping(id) => api.recreations.insert(id, client).await?,
+    caller: Option<&Caller>,
+) {
+    let nodes = api.services.site.nodes();
+    let stops_first = |known: &ContainerSummary| {
+        known.generation().is_none()
+            && known
+                .predecessor()
+                .is_some_and(|id| container.id().starts_with(id))
+    };
+    if !nodes.containers().any(stops_first) && !is_recreation(&nodes, container, client) {
+        let state = RunState::Stopped(caller.map_or(0, Caller::digest));
+        api.services
+            .inventories
+            .note_run_state(container, state)
+            .await;
     }
-    Ok(())
 }
 
 /// Prepares the stop or the removal of an inspected container. Returns false if the request needs no further action.
@@ -63,10 +89,8 @@ pub(super) async fn prepare_end(
     client: Client,
 ) -> Result<bool> {
     let container = live.container;
-    if !api.recreations.contains(container.id(), client) {
+    if !is_recreation(&api.services.site.nodes(), container, client) {
         return ending::prepare(live, end).await;
-    } else if let End::Removal { .. } = end {
-        api.recreations.remove(container.id(), client).await;
     }
     Ok(container.place() != Place::Current || !container.is_running())
 }
@@ -94,14 +118,7 @@ pub(super) async fn take_known_step(
     };
     let client = Client::of(request);
     match (action, known.place()) {
-        ("stop" | "", Place::Current)
-            if known.is_running && api.recreations.contains(reference, client) =>
-        {
-            if action.is_empty() {
-                api.recreations.remove(reference, client).await;
-            }
-            true
-        }
+        ("stop" | "", Place::Current) => known.is_running && is_recreation(&nodes, known, client),
         ("rename", Place::Temporary) if known.replica() == request.query.get("name") => {
             let successor = Member::published(node.address, known);
             members::rename(engine, &successor, Place::Next)
@@ -120,9 +137,7 @@ pub(super) fn is_part_of_deploy(
     action: &str,
 ) -> bool {
     match action {
-        "stop" | "" => api
-            .recreations
-            .contains(container.id(), Client::of(request)),
+        "stop" | "" => is_recreation(&api.services.site.nodes(), container, Client::of(request)),
         "json" | "rename" | "start" => [Place::Temporary, Place::Next].contains(&container.place()),
         "archive" => container.place() == Place::Next && request.method == Method::PUT,
         _ => false,

@@ -9,7 +9,9 @@ use crate::api::{Client, DockerApi, compose};
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Json, Labels, Settings, add_report};
 use crate::error::Result;
+use crate::model::ServiceId;
 use crate::services::creation;
+use crate::services::revisions::recorder;
 use crate::transport::Parameters;
 
 /// Returns the response of the engine, with the id and all warnings.
@@ -50,9 +52,20 @@ async fn create_in_turn(
         return Ok(creation.await?.json);
     }
     request.predecessor = compose::predecessor_of(&request);
+    request.caller = step.as_ref().map(|step| step.caller.clone());
     let predecessor = request.predecessor.clone();
+    if request.labels().is_one_off() {
+        // `compose run` has started its dependencies, and stays connected as long as its command runs.
+        api.commands.end_own(&request.project, client).await;
+    } else if step.is_some() && predecessor.is_some() {
+        recorder::catch_up(&api.services, &ServiceId::of(&name, request.labels())).await;
+    }
     let created = creation::create(&api.services, request).await?;
-    compose::expect_end(api, &created.plan.predecessor, client).await?;
+    created
+        .plan
+        .lost_predecessor
+        .iter()
+        .for_each(|id| api.stopped.insert(id));
     if let Some(step) = step {
         step.note_creation(&created, predecessor).await;
     }

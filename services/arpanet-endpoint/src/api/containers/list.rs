@@ -255,7 +255,13 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
         containers[first..].reverse();
     }
     if viewer == Viewer::Compose {
-        absent.extend(vanished::listed(inventories, &filters));
+        // The inventory of a node that has just joined can be on its way.
+        let is_listed = |name: &str| containers.iter().any(|(_, listed)| listed.name() == name);
+        absent.extend(
+            vanished::listed(inventories, &filters)
+                .into_iter()
+                .filter(|own| !is_listed(own.name())),
+        );
     }
     for container in absent {
         if cluster_filters.allow(None, &container).await {

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::original;
+use crate::api::Client;
 use crate::api::{DockerApi, compose};
 use crate::docker::{Container, Json, labels};
 use crate::error::{Error, Result};
@@ -173,6 +174,7 @@ impl LostView {
             }
             // Compose stops a container before it replaces it.
             "stop" if is_stateless => {
+                compose::note_stop(api, container, Client::of(request), None).await;
                 if !self.is_stopped {
                     inventories
                         .stop_later(self.lost.node.address, container.key())
@@ -202,6 +204,7 @@ impl LostView {
                     !(container.is_running || self.is_stopped || (is_forced && is_stateless));
                 inventories.remove_later(removal).await?;
                 inventories.settle_removed(node, container).await?;
+                inventories.note_client_removal(container).await;
                 Ok(response::done())
             }
             _ => Err(self.lost.unreachable()),

@@ -20,10 +20,12 @@ use super::compose::command::starts;
 use super::images::containers::translate_inspected;
 use super::networks::ids;
 use super::{Client, DockerApi, compose};
+use crate::docker::is_stop_signal;
 use crate::docker::{Container, Json, Status};
 use crate::error::Result;
 use crate::files::{copies, uploads};
 use crate::inventory::{Found, Inventories};
+use crate::model::RunState;
 use crate::model::{AnyContainer, Place};
 use crate::services::global;
 use crate::services::replacement::ending::End;
@@ -85,8 +87,6 @@ async fn call_in_command(
     let is_step = ["", "stop", "rename", "start"].contains(&action)
         || (is_compose && ["json", "archive", "exec"].contains(&action));
     if is_compose && is_step {
-        api.commands
-            .note_connection(reference, client, &request.connection);
         api.commands.check(reference, client).await?;
     }
     let nodes = || api.services.site.nodes();
@@ -238,31 +238,44 @@ async fn call_live(
         "json" => {
             let shown = Container::new(present(site, engine, container, &request).await);
             if client.is_compose() {
-                api.commands
-                    .note_inspection(&shown, client, &request.connection);
+                api.commands.note_inspection(&shown, client);
                 if shown.status() == Status::Ended || shown.has_health("unhealthy") {
                     api.commands.check_after_deploy(shown.id(), client).await?;
                 }
             }
             Ok(response::ok(&shown.json))
         }
-        "start" => Ok(Box::pin(starts::start(
-            &api.commands,
-            engine,
-            &container,
-            &parameters,
-            client,
-        ))
-        .await?
-        .into_response()),
+        "start" => {
+            let start = Box::pin(starts::start(
+                &api.commands,
+                engine,
+                &container,
+                &parameters,
+                client,
+            ));
+            let (change, ()) = tokio::join!(
+                start,
+                inventories.note_run_state(&container, RunState::Running)
+            );
+            Ok(change?.into_response())
+        }
         "restart" if container.place() == Place::Next => {
             let deploy = groups::deploy(Arc::clone(inventories), engine.node, container, async {
                 Ok(())
             });
             site.complete(deploy).await.map(|()| response::done())
         }
-        "restart" => Ok(live.restart(&parameters).await?.into_response()),
+        "restart" => {
+            let change = live.restart(&parameters).await?;
+            inventories
+                .note_run_state(&container, RunState::Running)
+                .await;
+            Ok(change.into_response())
+        }
         "exec" | "kill" => {
+            if action == "kill" && is_stop_signal(request.query.get("signal")) {
+                compose::note_stop(api, &container, client, None).await;
+            }
             // Such a command often makes the program read its files again.
             let _ = copies::refresh_on(site, engine, &container, false).await;
             let is_hook =
@@ -278,6 +291,13 @@ async fn call_live(
                 .commands
                 .begin_or_continue(container.labels(), client)
                 .await?;
+            compose::note_stop(
+                api,
+                &container,
+                client,
+                step.as_ref().map(|step| &step.caller),
+            )
+            .await;
             if !compose::prepare_end(api, live, &end, client).await?
                 || step
                     .as_ref()
@@ -323,6 +343,7 @@ async fn call_live(
                 let reference = request.path.trim_start_matches("/containers/");
                 engine.remove(reference, options).await?;
             }
+            inventories.note_client_removal(&container).await;
             Ok(response::done())
         }
         _ => proxy::forward(site, engine, request).await,

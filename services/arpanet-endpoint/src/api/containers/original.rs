@@ -7,10 +7,12 @@ use serde_json::Value;
 
 use crate::docker::{Json, Settings, labels, mounts};
 use crate::model::OriginalRequest;
+use crate::services::revisions::images::TAG_PREFIX;
 use crate::transport::Engine;
 
 /// The labels that only repeat the request, or that only nodes need.
-const HIDDEN_LABELS: [&str; 8] = [
+const HIDDEN_LABELS: [&str; 9] = [
+    labels::CALLER,
     labels::REPLICA,
     labels::SIDECARS,
     labels::FORMER_IDS,
@@ -48,6 +50,12 @@ pub(super) fn restore_listed(container: &mut Value) {
     let text = take_labels(container.field_mut("Labels"));
     if let Ok(request) = serde_json::from_str::<OriginalRequest>(text.text()) {
         request.restore_mounts(container);
+        if let Some(name) = request
+            .image
+            .filter(|_| container["Image"].text().starts_with(TAG_PREFIX))
+        {
+            container["Image"] = name.into();
+        }
     }
 }
 

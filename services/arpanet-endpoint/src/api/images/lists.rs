@@ -12,6 +12,7 @@ use crate::images::local::{tags_of, untag};
 use crate::images::lookup::ClusterTags;
 use crate::images::origin::identify_on;
 use crate::images::{ImageCatalog, ImageCopy, require, resolve};
+use crate::transport::Selection;
 use crate::transport::requests::ReleaseKeepers;
 use crate::transport::{Engine, Request, Response, response};
 
@@ -76,6 +77,13 @@ async fn entries(
     entries
 }
 
+/// Whether keepers are the only containers with an image.
+async fn is_only_kept(engine: &Engine, id: &str) -> bool {
+    let mut users = engine.containers(Selection::All).await.unwrap_or_default();
+    users.retain(|listed| listed.image_id() == id);
+    !users.is_empty() && users.iter().all(|listed| listed.is_keeper())
+}
+
 /// Removes an image or a tag from all engines.
 ///
 /// If the removal fails halfway, the tag must not fall back to an earlier image. Outdated tags are
@@ -110,7 +118,21 @@ pub(super) async fn remove(
         if local.is_alias {
             request.path = format!("/images/{}", local.local_id);
         }
-        add_report(&mut report, engine.json(request).await?);
+        let removed = match engine.json(request).await {
+            // On one engine, only a container that the client can see would prevent this.
+            Err(error) if error.is_conflict() && is_only_kept(engine, &local.local_id).await => {
+                match is_id {
+                    false => untag(engine, name).await?,
+                    true => {
+                        return Err(error.with_hint(
+                            "the cluster keeps this image for a rollback or a failover",
+                        ));
+                    }
+                }
+            }
+            removed => removed?,
+        };
+        add_report(&mut report, removed);
     }
     let mut items = Vec::new();
     for item in report.into_items() {

@@ -73,7 +73,7 @@ async fn find_unneeded(inventories: &Inventories) -> BTreeSet<Owner> {
     let site = &inventories.site;
     let (nodes, removals) = (site.nodes(), inventories.removals());
     let mut owners = BTreeSet::from_iter(inventories.claims.owners());
-    owners.retain(|owner| matches!(owner, Owner::Recipe(_)));
+    owners.retain(|owner| matches!(owner, Owner::Recipe(_)) && owner.revision_image().is_none());
     if owners.is_empty() {
         return owners;
     }

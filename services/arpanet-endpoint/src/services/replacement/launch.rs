@@ -33,7 +33,7 @@ pub(crate) struct LaunchPlan {
     /// After one replica has started on the data, no failure of another one can bring the predecessors back.
     ignores_failed_start: bool,
     needs_verdict: bool,
-    /// Whether it is the successor of a move or a failover.
+    /// Whether it is the successor of a move or a failover, or brings its sidecars along as these do.
     #[serde(default)]
     is_arriving: bool,
     /// The node and the id of a container that runs the previous version.
@@ -58,7 +58,7 @@ impl LaunchPlan {
             needs_start: !member.is_running,
             ignores_failed_start: is_on_data && members.iter().any(has_used_data),
             needs_verdict: !is_on_data && !is_failover,
-            is_arriving: is_latest && member.generation.order.is_move(),
+            is_arriving: is_latest && (member.generation.order.is_move() || member.has_sidecars),
             earlier: earlier.map(|other| (other.node, other.id.clone())),
         }
     }

@@ -4,6 +4,7 @@
 //! lost. Both follow from names and labels, so any node can continue them.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
@@ -15,8 +16,53 @@ use crate::docker::Container;
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, Member, Place, means};
+use crate::model::{ServiceId, temporary_name};
 use crate::services::start::Inspected;
+use crate::services::successor::{self, Changes};
+use crate::services::{Services, recipe};
+use crate::transport::peer_requests;
 use crate::transport::{Engine, Node, RETRY_INTERVAL, Selection};
+
+peer_requests! {
+    /// Returns the running sidecars of a container of the receiver, as inspected.
+    GET "replacement/sidecars" since DESIRED_STATE: ListSidecars(container: String) -> Vec<Container>;
+    /// Creates the successor of a sidecar of the receiver under a temporary name, and returns its id.
+    POST "replacement/sidecars" since DESIRED_STATE: RenewSidecar(container: String; changes: Changes) -> String;
+}
+
+/// Handles [`ListSidecars`].
+pub(crate) async fn list(services: &Services, owner: &str) -> Result<Vec<Container>> {
+    let (engine, mut sidecars) = (&services.site.local, Vec::new());
+    let neighbours = recipe::neighbours(services).await?;
+    let Some(owner) = neighbours.iter().find(|other| other.listed.id() == owner) else {
+        return Ok(sidecars);
+    };
+    for other in neighbours.iter().filter(|other| {
+        other.listed.is_running() && other.dependencies.is_sidecar_of(&owner.listed)
+    }) {
+        sidecars.push(engine.inspect(other.listed.id()).await?);
+    }
+    Ok(sidecars)
+}
+
+/// Handles [`RenewSidecar`].
+pub(crate) async fn renew(
+    services: Arc<Services>,
+    RenewSidecar { container, changes }: RenewSidecar,
+) -> Result<String> {
+    let (site, earlier) = (
+        &services.site,
+        services.site.local.inspect(&container).await?,
+    );
+    let id = successor::recreate(
+        site,
+        &earlier,
+        &temporary_name(&container, earlier.name()),
+        &changes,
+    )
+    .await?;
+    site.local.keep(&id).await.map(|()| id)
+}
 
 /// Same as [`Driver::take_over`], also for the sidecars that were created with the successor.
 pub(crate) async fn take_over(
@@ -25,8 +71,18 @@ pub(crate) async fn take_over(
     engine: &Engine,
     id: &str,
 ) -> Result<()> {
+    let services = enlist(engine, id).await?;
+    tokio::join!(
+        Box::pin(driver.take_over(engine, id)),
+        settle(inventories, services)
+    )
+    .0
+}
+
+/// Gives the sidecars that were created with a successor the suffix `next`, and returns their services.
+pub(crate) async fn enlist(engine: &Engine, owner: &str) -> Result<BTreeSet<ServiceId>> {
     let (owner, mut services) = (
-        engine.inspect(id).await.unwrap_or_default(),
+        engine.inspect(owner).await.unwrap_or_default(),
         BTreeSet::new(),
     );
     for key in Vec::from_iter(owner.labels().sidecars()) {
@@ -36,14 +92,13 @@ pub(crate) async fn take_over(
         members::rename(engine, &Member::live(engine.node, &sidecar), Place::Next).await?;
         services.insert(sidecar.unit());
     }
-    let sidecars = services
-        .into_iter()
-        .map(|service| async { Driver::lock(inventories, service).await?.settle().await });
-    let (result, _) = tokio::join!(
-        Box::pin(driver.take_over(engine, id)),
-        join_all(Vec::from_iter(sidecars))
-    );
-    result
+    Ok(services)
+}
+
+/// Ends the replacements of [enlisted](enlist) sidecars. It must run beside that of their owners.
+pub(crate) async fn settle(inventories: &Inventories, services: BTreeSet<ServiceId>) {
+    let settle = |service| async { Driver::lock(inventories, service).await?.settle().await };
+    join_all(Vec::from_iter(services.into_iter().map(settle))).await;
 }
 
 /// Starts the sidecars that have arrived with a running successor. With `needs_verdict`, also waits until they are ready.

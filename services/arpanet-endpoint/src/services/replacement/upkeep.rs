@@ -11,12 +11,13 @@ use tokio::time::Instant;
 use super::driver::Driver;
 use super::{members, retirement};
 use crate::decisions::steps::Situation;
-use crate::docker::labels;
+
 use crate::error::Error;
 use crate::inventory::Inventories;
 use crate::model::{
     AnyContainer, Capability, ContainerSummary, EngineInfo, Member, Place, ServiceId,
 };
+use crate::model::{Caller, CallerKind};
 use crate::services::Services;
 use crate::services::reconciler::{Duty, Wake};
 use crate::services::relocation::failover;
@@ -80,7 +81,7 @@ impl Duty for Upkeep {
                 Place::Current if !has_failed_over(&services.inventories, known) => continue,
                 Place::Current => drop(members::remove(&site.local, &known.id).await),
                 Place::Temporary if known.state() == ServingState::Crashed => {
-                    drop(members::remove(&site.local, &known.id).await)
+                    drop(end_abandoned(site, known).await)
                 }
                 Place::Old if known.is_running => {
                     retirement::begin(&services.inventories, &known.id)
@@ -109,6 +110,21 @@ impl Duty for Upkeep {
     }
 }
 
+/// Removes a successor whose caller has ended. One of Compose gets the suffix `next` instead, so that a later start deploys it.
+async fn end_abandoned(site: &Site, known: &ContainerSummary) -> Result<(), Error> {
+    match Caller::of(known.labels()).is_some_and(|caller| caller.kind == CallerKind::Compose) {
+        true => {
+            members::rename(
+                &site.local,
+                &Member::published(site.local.node, known),
+                Place::Next,
+            )
+            .await
+        }
+        false => members::remove(&site.local, &known.id).await,
+    }
+}
+
 /// Whether a container of this node has a successor from the time when the node was no member. The cluster has given up its removal.
 ///
 /// A node that has hidden its Docker API does not trust the others' lists.
@@ -118,7 +134,7 @@ fn has_failed_over(inventories: &Inventories, own: &ContainerSummary) -> bool {
         other.name == own.name
             && other.is_placed()
             && other.is_running
-            && placed_at(other) > placed_at(own)
+            && other.placed_at() > own.placed_at()
     };
     let others = nodes
         .iter()
@@ -132,12 +148,7 @@ fn has_failed_over(inventories: &Inventories, own: &ContainerSummary) -> bool {
 
 fn is_from_before_join(inventories: &Inventories, own: &ContainerSummary) -> bool {
     let joined_millis = u64::try_from(inventories.joined).unwrap_or_default();
-    own.is_placed() && placed_at(own) < joined_millis.saturating_mul(1_000_000)
-}
-
-/// Returns nanoseconds since 1970.
-fn placed_at(container: &ContainerSummary) -> u64 {
-    labels::time_of_id(container.key()).unwrap_or_default()
+    own.is_placed() && own.placed_at() < joined_millis.saturating_mul(1_000_000)
 }
 
 /// Applies the steps that need no client in the background, unless that is under way, or nothing has changed since the `last` attempt.

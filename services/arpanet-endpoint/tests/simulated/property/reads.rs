@@ -88,7 +88,7 @@ async fn read_for_ever(docker: Docker, is_compose: bool, mut random: StdRng) -> 
 }
 
 /// Describes all containers, without the random digits in their names.
-fn containers(cluster: &SimulatedCluster) -> Vec<String> {
+pub(super) fn containers(cluster: &SimulatedCluster) -> Vec<String> {
     let mut lines = Vec::from_iter(all(cluster).iter().map(|own| {
         let (replica, suffix) = Suffix::split(&own.name);
         format!(

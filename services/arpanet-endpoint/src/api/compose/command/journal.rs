@@ -1,24 +1,28 @@
 //! What one command of Compose has done to a project so far, and what follows from that. Without I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use serde_json::json;
 use tokio::time::Instant;
 
 use crate::api::compose::Client;
+use crate::api::compose::runs::Runs;
 use crate::docker::labels::Dependency;
 use crate::docker::{Container, Labels, Settings, Status, labels};
 use crate::error::Error;
+use crate::model::ContainerSummary;
 use crate::model::{AnyContainer, Defect, Generation, means, split_temporary};
-use crate::transport::{ClientConnection, Nodes};
+use crate::services::aside;
+use crate::transport::Nodes;
+use crate::transport::{OpenCall, RECONNECTION_TIME};
 
 /// Compose polls a container twice a second. After this time without a request, it no longer waits for one.
 pub(super) const QUIET_TIME: Duration = Duration::from_millis(1_500);
-/// After this time without a request, a client has ended, or is busy with a hook.
+/// After this time without a request or a connection, a client has probably ended.
 const ABSENCE_TIME: Duration = Duration::from_secs(5);
-/// A client's machine or link can stall. So one that waits for a container, and is still connected, may be silent for this time.
-const STALL_TIME: Duration = Duration::from_secs(15);
 
 /// A container that the command has stopped or created.
 #[derive(Debug, Clone)]
@@ -68,6 +72,19 @@ impl Part {
             inspected.id(),
             inspected.replica(),
             inspected.settings(),
+        )
+    }
+
+    /// Describes a container by its labels alone.
+    pub(super) fn of_summary(nodes: &Nodes, node: NodeAddr, known: &ContainerSummary) -> Self {
+        Self::new(
+            nodes,
+            node,
+            &known.id,
+            known.replica(),
+            Settings {
+                json: json!({"Labels": known.labels}),
+            },
         )
     }
 
@@ -136,6 +153,8 @@ pub(super) struct Journal {
     pub(super) verified: BTreeSet<String>,
     /// The services for which the client still waited at its last look.
     pub(super) unmet: BTreeSet<String>,
+    /// Whether one of those was broken, so that the client has a reason to give up.
+    has_seen_defect: bool,
     /// The ids of the commands in containers that can be `post_start` hooks.
     pub(super) hooks: BTreeSet<String>,
     /// The services whose new version has failed, or was undone.
@@ -148,10 +167,11 @@ pub(super) struct Journal {
     /// The number of the client's requests that are under way, and of its hooks that run.
     pub(super) activities: usize,
     pub(super) last_activity: Instant,
-    /// The runs of Compose that have taken a step. Only their reads show how the command proceeds.
-    runs: BTreeSet<Client>,
-    /// The connections that Compose has used. It keeps at least one open until it ends, unless a proxy closes them.
-    connections: Vec<ClientConnection>,
+    /// The clients that have taken a step. The nodes of their containers wait as long as these calls are open.
+    pub(super) calls: BTreeMap<Client, OpenCall>,
+    runs: Arc<Runs>,
+    /// Whether its client has left without an error. The successors that have not started then stay.
+    pub(super) is_interrupted: bool,
     pub(super) is_watched: bool,
     /// Whether it has failed, and a later command has begun before the end of its undo.
     pub(super) is_superseded: bool,
@@ -159,7 +179,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(runs: Arc<Runs>) -> Self {
         Self {
             stopped: BTreeMap::new(),
             created: Vec::new(),
@@ -177,21 +197,19 @@ impl Journal {
             needs_undo: false,
             activities: 0,
             last_activity: Instant::now(),
-            runs: BTreeSet::new(),
-            connections: Vec::new(),
+            calls: BTreeMap::new(),
+            runs,
+            is_interrupted: false,
+            has_seen_defect: false,
             is_watched: false,
             is_superseded: false,
             is_over: false,
         }
     }
 
-    pub(super) fn note_step(&mut self, client: Client) {
-        self.runs.extend(client.is_compose().then_some(client));
-    }
-
-    /// Whether a client is a run of Compose that has taken a step of the command.
+    /// Whether a client is a run of Compose that has taken a step of the command. Only its reads show how the command proceeds.
     pub(super) fn has_run(&self, client: Client) -> bool {
-        self.runs.contains(&client)
+        client.is_compose() && self.calls.contains_key(&client)
     }
 
     /// Whether a client gets the command's failure. Other programs than Compose look alike, so only the first one does.
@@ -199,22 +217,65 @@ impl Journal {
         self.has_run(client) || (client == Client::Other && !self.is_reported && self.has_client())
     }
 
-    pub(super) fn note_connection(&mut self, connection: &ClientConnection) {
-        self.connections
-            .retain(|other| other.is_open() && other != connection);
-        self.connections.push(connection.clone());
+    /// Whether the client has sent nothing for some time, and has no connection. A slow link or machine can delay it for long.
+    pub(super) fn is_silent_for(&self, time: Duration) -> bool {
+        self.is_idle_for(time) && (!self.is_connected() || self.is_idle_for(aside::MAX_AGE))
     }
 
-    /// Whether the client has sent nothing for some time. A [stall](Self::is_stalled) does not count.
-    pub(super) fn is_silent_for(&self, time: Duration) -> bool {
-        self.activities == 0 && self.last_activity.elapsed() >= time && !self.is_stalled()
+    fn is_idle_for(&self, time: Duration) -> bool {
+        self.activities == 0 && self.last_activity.elapsed() >= time
+    }
+
+    fn is_connected(&self) -> bool {
+        self.calls
+            .keys()
+            .any(|client| self.runs.is_connected(*client))
+    }
+
+    /// Counts the command as failed if its client has left before its end. Returns whether the command has ended.
+    pub(super) fn review(&mut self, nodes: &Nodes, project: &str) -> bool {
+        let has_started_all = self.unmet.is_empty() && self.has_started_all(nodes);
+        let has_left = match self.unmet.is_empty() {
+            // `compose create` looks the same, and `compose start` can follow it.
+            true => {
+                !has_started_all
+                    && !self.created.is_empty()
+                    && self.is_silent_for(RECONNECTION_TIME)
+            }
+            false => self.is_silent_for(QUIET_TIME),
+        };
+        if has_left && self.failure.is_none() {
+            self.is_interrupted = !self.has_seen_defect;
+            let message = "the command counts as failed, because Compose stopped sending requests before all containers were ready";
+            self.note_failure(&Error::conflict(message).with_hint("run `docker compose up` again"));
+        }
+        if has_left {
+            self.unmet.clear();
+            self.is_reported = true;
+        }
+        let is_attached = || {
+            self.calls
+                .keys()
+                .any(|client| self.runs.follows(project, *client))
+        };
+        self.deploys.is_empty()
+            && match self.failure {
+                Some(_) => self.is_silent_for(if self.is_reported {
+                    QUIET_TIME
+                } else {
+                    RECONNECTION_TIME
+                }),
+                None if has_started_all => {
+                    self.is_silent_for(QUIET_TIME)
+                        || (self.is_idle_for(QUIET_TIME) && is_attached())
+                }
+                None => self.created.is_empty() && !self.has_client(),
+            }
     }
 
     /// Whether the client has missed its next poll of a container, but is still connected and can continue.
     pub(super) fn is_stalled(&self) -> bool {
-        !self.unmet.is_empty()
-            && (QUIET_TIME..STALL_TIME).contains(&self.last_activity.elapsed())
-            && self.connections.iter().any(ClientConnection::is_open)
+        self.is_idle_for(QUIET_TIME) && self.is_connected()
     }
 
     pub(super) fn has_client(&self) -> bool {
@@ -302,7 +363,8 @@ impl Journal {
             }
         }
         self.waiting(nodes).into_iter().any(|part| {
-            let serves = Generation::of(part.labels()).is_some();
+            // The owner of a sidecar waits for that in any case.
+            let serves = Generation::of(part.labels()).is_some() && part.owner.is_none();
             let is_in_group = deployed.membership().is_some()
                 && part.labels().membership() == deployed.membership();
             part.service() != service
@@ -342,6 +404,7 @@ impl Journal {
         };
         drop(conditions);
         self.last_activity = Instant::now();
+        self.has_seen_defect |= is_unmet && Defect::of(shown, false).is_some();
         match is_unmet && shown.status() != Status::Created {
             true => self.unmet.insert(service),
             false => self.unmet.remove(&service),

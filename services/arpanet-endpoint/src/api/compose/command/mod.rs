@@ -4,15 +4,16 @@
 //! a [`journal`], only sets those containers [aside](crate::services::aside), and can [`undo`] that. [`starts`] keeps a deploy from
 //! delaying the other services.
 //!
-//! Compose reports no result. A command has failed if a request has, or if its client leaves while a container that it waits for is
-//! not ready. The journal is only in memory; without it, an interrupted command ends as on one engine.
+//! Compose reports no result. A command has failed if a request has, or if its client leaves before it has started all containers, or
+//! while one that it waits for is not ready. If the entry node loses the journal, another one [recovers](recovery) it from the containers.
 
 mod journal;
+pub(in crate::api) mod recovery;
 pub(in crate::api) mod starts;
 mod undo;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -20,16 +21,18 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::journal::{Created, Journal, Part, QUIET_TIME, Stopped};
+use self::journal::{Created, Journal, Part, Stopped};
 use super::Client;
+use super::runs::Runs;
 use crate::decisions::overlap::requested_order;
 use crate::docker::{Container, Labels, Status, labels};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
+use crate::model::Caller;
 use crate::model::{AnyContainer, Capability, Generation, Order, Place};
-use crate::services::aside::{self, SetAside};
+use crate::services::aside::SetAside;
 use crate::services::creation;
-use crate::transport::{ClientConnection, Engine, Filters};
+use crate::transport::{Engine, Filters};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the response with an error waits for the undo.
@@ -47,6 +50,7 @@ pub(in crate::api) fn project_of(filters: &Filters) -> Option<&str> {
 #[derive(Debug)]
 pub(in crate::api) struct Command {
     inventories: Arc<Inventories>,
+    project: String,
     journal: Mutex<Journal>,
     /// Each step of the client shares this, and an undo has it alone.
     turn: Arc<RwLock<()>>,
@@ -67,10 +71,20 @@ impl Drop for Activity {
 #[derive(Debug)]
 pub(in crate::api) struct Step {
     activity: Activity,
+    pub(in crate::api) caller: Caller,
     _turn: OwnedRwLockReadGuard<()>,
 }
 
 impl Command {
+    fn new(inventories: Arc<Inventories>, project: &str, journal: Journal) -> Arc<Self> {
+        Arc::new(Self {
+            inventories,
+            project: project.to_owned(),
+            journal: Mutex::new(journal),
+            turn: Arc::default(),
+        })
+    }
+
     fn begin_activity(self: &Arc<Self>) -> Activity {
         self.journal.lock().activities += 1;
         self.watch();
@@ -80,13 +94,29 @@ impl Command {
     /// # Errors
     /// The failure of the command, if the step has had to wait for the undo of that.
     async fn begin_step(self: &Arc<Self>, client: Client) -> Result<Step> {
-        self.journal.lock().note_step(client);
+        let site = &self.inventories.site;
+        let open_call = || site.open_call(client.new_caller(site.local.node));
+        let caller = self
+            .journal
+            .lock()
+            .calls
+            .entry(client)
+            .or_insert_with(open_call)
+            .caller
+            .clone();
         let (activity, _turn) = (
             self.begin_activity(),
             Arc::clone(&self.turn).read_owned().await,
         );
         let failure = self.journal.lock().failure.clone();
-        failure.map_or(Ok(Step { activity, _turn }), Err)
+        failure.map_or(
+            Ok(Step {
+                activity,
+                caller,
+                _turn,
+            }),
+            Err,
+        )
     }
 
     /// Makes sure that a task ends or undoes the command when its client has gone silent.
@@ -96,43 +126,17 @@ impl Command {
         }
         let command = Arc::clone(self);
         self.inventories.site.spawn(async move {
-            loop {
+            while !command.journal.lock().is_over {
                 sleep(POLL_INTERVAL).await;
-                let (needs_undo, has_ended) = command.review();
-                if needs_undo {
+                let nodes = command.inventories.site.nodes();
+                let has_ended = command.journal.lock().review(&nodes, &command.project);
+                if command.journal.lock().needs_undo {
                     undo::undo(&command).await;
                 } else if has_ended {
-                    return undo::finish(&command).await;
-                }
-                let mut journal = command.journal.lock();
-                journal.is_watched = journal.has_client()
-                    || (!journal.is_over && (journal.needs_undo || !journal.deploys.is_empty()));
-                if !journal.is_watched {
-                    return;
+                    undo::finish(&command).await;
                 }
             }
         });
-    }
-
-    /// Returns whether the command needs an undo, and whether it has ended.
-    fn review(&self) -> (bool, bool) {
-        let (nodes, mut journal) = (self.inventories.site.nodes(), self.journal.lock());
-        let is_quiet = journal.is_silent_for(QUIET_TIME);
-        if is_quiet && !journal.unmet.is_empty() {
-            journal.unmet.clear();
-            journal.note_failure(&Error::conflict(
-                "the command counts as failed, because Compose stopped sending requests while it waited for a container",
-            ).with_hint("run `docker compose up` again"));
-            journal.is_reported = true;
-        }
-        let has_ended = match journal.failure {
-            Some(_) => journal.is_reported && journal.deploys.is_empty(),
-            None => is_quiet && journal.has_started_all(&nodes),
-        };
-        (
-            journal.needs_undo && !journal.is_over,
-            has_ended && is_quiet,
-        )
     }
 
     /// Undoes the command after an error, and returns its first one for the client.
@@ -152,7 +156,7 @@ impl Command {
         first.unwrap_or_else(|| error.clone())
     }
 
-    /// Waits for the undo of the command if it has failed, or will have after [`QUIET_TIME`].
+    /// Waits for the undo of the command if it has failed, or will have after [`journal::QUIET_TIME`].
     async fn wait_for_undo(self: &Arc<Self>) {
         let since = self.journal.lock().last_activity;
         let is_undecided = |journal: &Journal| {
@@ -172,7 +176,7 @@ impl Command {
         drop(self.turn.read().await);
     }
 
-    /// Ends the command now if its result is known, or will be after [`QUIET_TIME`].
+    /// Ends the command now if its result is known, or will be after [`journal::QUIET_TIME`].
     async fn settle(self: &Arc<Self>) {
         self.wait_for_undo().await;
         let has_ended = {
@@ -337,8 +341,7 @@ pub(crate) struct Commands {
     inventories: Arc<Inventories>,
     by_project: Mutex<BTreeMap<String, Arc<Command>>>,
     beginning: Mutex<()>,
-    /// The project and the client of each open stream of events, as for an attached `up`. That client inspects containers at any time.
-    followers: Mutex<Vec<Weak<(String, Client)>>>,
+    pub(in crate::api) runs: Arc<Runs>,
 }
 
 impl Commands {
@@ -347,16 +350,13 @@ impl Commands {
             inventories,
             by_project: Mutex::default(),
             beginning: Mutex::default(),
-            followers: Mutex::default(),
+            runs: Arc::default(),
         }
     }
 
     fn all(&self) -> BTreeMap<String, Arc<Command>> {
         let mut all = self.by_project.lock();
-        all.retain(|_, command| {
-            let journal = command.journal.lock();
-            !journal.is_over && !journal.is_silent_for(aside::MAX_AGE)
-        });
+        all.retain(|_, command| !command.journal.lock().is_over);
         all.clone()
     }
 
@@ -372,11 +372,11 @@ impl Commands {
 
     /// Returns a new command for a project, and ends the earlier one.
     fn begin(&self, project: &str) -> Arc<Command> {
-        let command = Arc::new(Command {
-            inventories: Arc::clone(&self.inventories),
-            journal: Mutex::new(Journal::new()),
-            turn: Arc::default(),
-        });
+        let command = Command::new(
+            Arc::clone(&self.inventories),
+            project,
+            Journal::new(Arc::clone(&self.runs)),
+        );
         // A container outside of a project has a command of its own.
         if !project.is_empty()
             && let Some(earlier) = self
@@ -408,7 +408,12 @@ impl Commands {
         }
         let continues = |command: &Arc<Command>| {
             let journal = command.journal.lock();
-            !journal.is_past_creations()
+            // What `compose stop` has stopped must not return with the undo of the next command.
+            let follows_stop = journal.created.is_empty()
+                && !journal.calls.is_empty()
+                && client.trace_id().is_some()
+                && !journal.has_run(client);
+            !(journal.is_past_creations() || follows_stop)
                 || (journal.failure.is_some() && journal.has_run(client) && journal.has_client())
         };
         // Concurrent requests of one client must get the same command.
@@ -450,18 +455,6 @@ impl Commands {
     fn of_run(&self, reference: &str, client: Client) -> Option<Arc<Command>> {
         let command = self.with_container(reference);
         command.filter(|command| command.journal.lock().has_run(client))
-    }
-
-    /// Notes the connection on which Compose sends a request for a container.
-    pub(in crate::api) fn note_connection(
-        &self,
-        reference: &str,
-        client: Client,
-        connection: &ClientConnection,
-    ) {
-        if let Some(command) = self.of_run(reference, client) {
-            command.journal.lock().note_connection(connection);
-        }
     }
 
     /// Fails if the command with a container has failed. Compose would otherwise only learn that the undo has removed that.
@@ -528,41 +521,20 @@ impl Commands {
     }
 
     /// Notes an inspection, as Compose gets it.
-    pub(in crate::api) fn note_inspection(
-        &self,
-        shown: &Container,
-        client: Client,
-        connection: &ClientConnection,
-    ) {
-        let follower = (shown.labels().get(labels::PROJECT).to_owned(), client);
-        let is_followed = (self.followers.lock().iter().filter_map(Weak::upgrade))
-            .any(|other| *other == follower);
+    pub(in crate::api) fn note_inspection(&self, shown: &Container, client: Client) {
         if let Some(command) = self
             .find(shown.labels(), client)
             .filter(|_| !shown.labels().is_command())
         {
-            let mut journal = command.journal.lock();
+            let (nodes, mut journal) = (self.inventories.site.nodes(), command.journal.lock());
             if journal.has_run(client) && journal.has_client() && journal.failure.is_none() {
-                // `Commands::note_connection` misses a dependency that this command has not changed.
-                journal.note_connection(connection);
-                journal.note_inspection(&self.inventories.site.nodes(), shown, !is_followed);
+                journal.note_inspection(
+                    &nodes,
+                    shown,
+                    !self.runs.follows(&command.project, client),
+                );
             }
         }
-    }
-
-    /// Notes a stream of a project's events, which lasts as long as the result.
-    pub(in crate::api) fn note_follower(
-        &self,
-        project: &str,
-        client: Client,
-    ) -> Arc<(String, Client)> {
-        let (mut followers, stream) = (
-            self.followers.lock(),
-            Arc::new((project.to_owned(), client)),
-        );
-        followers.retain(|other| other.strong_count() > 0);
-        followers.push(Arc::downgrade(&stream));
-        stream
     }
 
     /// Notes a command in a container, which can be a `post_start` hook.
@@ -604,18 +576,26 @@ impl Commands {
         }
     }
 
+    /// Ends the command of a run of Compose if its result is known. Returns whether the project has a command of that run.
+    pub(in crate::api) async fn end_own(&self, project: &str, client: Client) -> bool {
+        let Some(command) = self
+            .all()
+            .remove(project)
+            .filter(|command| command.journal.lock().has_run(client))
+        else {
+            return false;
+        };
+        self.wait(async move { command.settle().await }).await;
+        true
+    }
+
     /// Waits until a list of a project shows the result of its command. Only the command's own client ends that.
     pub(in crate::api) async fn prepare_list(&self, project: &str, client: Client) {
-        let Some(command) = self.all().remove(project) else {
-            return;
-        };
-        let is_own = command.journal.lock().has_run(client);
-        match is_own {
-            true => self.wait(async move { command.settle().await }).await,
-            false => {
-                self.wait(async move { command.wait_for_undo().await })
-                    .await
-            }
+        if !self.end_own(project, client).await
+            && let Some(command) = self.all().remove(project)
+        {
+            self.wait(async move { command.wait_for_undo().await })
+                .await;
         }
     }
 

@@ -243,6 +243,10 @@ impl Command {
             _ => global::spread(&engine, container.id()).await,
         };
         let mut journal = self.journal.lock();
+        // The owner of a postponed sidecar waits for this.
+        journal
+            .started
+            .extend(result.is_ok().then(|| container.key().to_owned()));
         if let Some((service, progress)) = journal.deploys.remove(container.key())
             && let Err(error) = &result
         {

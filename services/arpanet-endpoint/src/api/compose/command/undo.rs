@@ -2,6 +2,8 @@
 //!
 //! A predecessor returns if its successor has not started, has failed, or depends on a service that was undone. It never returns after its
 //! successor has started on its data.
+//!
+//! After an interruption, a successor that has not started is *postponed*: it waits beside its predecessor until a client starts it.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +12,14 @@ use arpanet_core::application::ServingState;
 use futures_util::future::join_all;
 
 use super::Command;
+use super::journal::Created;
 use super::journal::{Journal, Part, Stopped, is_broken};
+use crate::decisions::overlap::name_obstacle;
 use crate::docker::{Container, Status, labels};
 use crate::error::{Fault, Optional, Result};
 use crate::model::{AnyContainer, ContainerSummary, Place, addresses, temporary_name};
-use crate::services::aside::{Reinstate, Rejoin, SetAside};
+use crate::model::{Caller, Capability, Generation, Order, Removal, RunState, ServiceId};
+use crate::services::aside::{Postpone, Reinstate, Rejoin};
 use crate::services::start::Inspected;
 use crate::transport::{Engine, Nodes, Parameters, RemovalOptions};
 
@@ -26,7 +31,9 @@ pub(super) async fn finish(command: &Command) {
         stopped.values().map(|own| discard(command, own)),
     ))
     .await;
-    command.journal.lock().is_over = true;
+    let mut journal = command.journal.lock();
+    journal.is_over = true;
+    journal.calls.clear();
 }
 
 /// Removes the predecessor of a container that has just started, if one of them has data.
@@ -61,7 +68,7 @@ async fn discard(command: &Command, stopped: &Stopped) {
 pub(super) async fn undo(command: &Command) {
     let _turn = command.turn.write().await;
     let nodes = command.inventories.site.nodes();
-    let (parts, has_job) = {
+    let (mut parts, has_job) = {
         let mut journal = command.journal.lock();
         if journal.is_over || !std::mem::take(&mut journal.needs_undo) {
             return;
@@ -78,7 +85,23 @@ pub(super) async fn undo(command: &Command) {
             has_running_job(&journal, &nodes),
         )
     };
-    let mut postponed = BTreeSet::new();
+    let mut delayed = BTreeSet::new();
+    // A container can still be in its grace period, which must not delay the others.
+    let is_stopping = |replica: &String| {
+        let stopped = command
+            .journal
+            .lock()
+            .stopped
+            .get(replica)
+            .filter(|own| !own.is_resumed)
+            .map(|own| own.part.id.clone());
+        stopped.is_some_and(|id| {
+            nodes
+                .container(&id)
+                .is_some_and(|(_, known)| known.is_running)
+        })
+    };
+    parts.sort_by_cached_key(|(replica, _)| is_stopping(replica));
     for (replica, successor) in parts {
         let stopped = command.journal.lock().stopped.get(&replica).cloned();
         let must_wait = |own: &Stopped| {
@@ -87,22 +110,22 @@ pub(super) async fn undo(command: &Command) {
                     .part
                     .owner
                     .as_ref()
-                    .is_some_and(|owner| postponed.contains(&owner.replica))
+                    .is_some_and(|owner| delayed.contains(&owner.replica))
         };
         let result = match (&stopped, &successor) {
             (Some(stopped), _) if must_wait(stopped) => {
-                postponed.insert(replica);
+                delayed.insert(replica);
                 continue;
             }
             (Some(stopped), _) => Box::pin(restore(command, stopped, successor.as_ref())).await,
-            (None, Some(successor)) => Box::pin(follow_owner(command, successor)).await,
+            (None, Some(successor)) => Box::pin(keep_successor(command, successor)).await,
             (None, None) => Ok(()),
         };
         if let Err(error) = result {
             tracing::warn!(container = replica, fault = ?error.fault, "could not start a container again after a failed command of Compose");
         }
     }
-    command.journal.lock().needs_undo |= !postponed.is_empty();
+    command.journal.lock().needs_undo |= !delayed.is_empty();
 }
 
 /// Whether a container runs for whose end a new one waits, or the container of a hook.
@@ -150,9 +173,19 @@ async fn find(nodes: &Nodes, part: &Part) -> Result<Option<(Engine, Container)>>
 /// Starts a container again, unless its successor stays.
 async fn restore(command: &Command, stopped: &Stopped, successor: Option<&Part>) -> Result<()> {
     let (nodes, old) = (command.inventories.site.nodes(), &stopped.part);
-    let found = match successor {
-        Some(successor) => find(&nodes, successor).await?,
-        None => None,
+    if is_stopped_by_other(command, old) {
+        return Ok(());
+    }
+    let is_lost = |new: &&Part| {
+        nodes.engine(new.node).is_none()
+            && nodes
+                .container(&new.id)
+                .is_some_and(|(_, known)| known.is_unstarted())
+    };
+    let lost = successor.filter(is_lost).filter(|_| !stopped.has_data);
+    let found = match (successor, lost) {
+        (Some(successor), None) => find(&nodes, successor).await?,
+        _ => None,
     };
     let has_failed = {
         let failed = &command.journal.lock().failed;
@@ -164,7 +197,7 @@ async fn restore(command: &Command, stopped: &Stopped, successor: Option<&Part>)
             (has_failed || is_broken(new)) && !stopped.has_data && new.data().is_empty()
         }
         // Unless a rollback has removed the successor, another client has.
-        None => has_failed || successor.is_none(),
+        None => has_failed || successor.is_none() || lost.is_some(),
     };
     let engine = nodes.live_engine(old.node)?;
     if !is_due || engine.lacks(&old.id).await {
@@ -179,14 +212,20 @@ async fn restore(command: &Command, stopped: &Stopped, successor: Option<&Part>)
         engine
             .rename(new.id(), &temporary_name(&old.id, &old.replica))
             .await?;
+        // Its node keeps its log as that of a failed version, if the inventory has this name.
+        engine.announce_container(new.id()).await?;
+    }
+    if let Some(new) = lost {
+        command
+            .inventories
+            .remove_later(Removal::new(new.node, new.key()))
+            .await?;
     }
     if stopped.is_aside {
         engine.ask(Reinstate::with(&old.id, &old.replica)).await?;
-        if old.settings.outlasts_stop() {
-            engine
-                .set_restart_policy(&old.id, Some(&old.settings))
-                .await?;
-        }
+    } else if !stopped.is_resumed {
+        // The client has not waited for the end of its stop.
+        engine.stop(&old.id).await?;
     }
     {
         let mut journal = command.journal.lock();
@@ -201,16 +240,103 @@ async fn restore(command: &Command, stopped: &Stopped, successor: Option<&Part>)
     let mut former = Vec::new();
     if let Some((engine, new)) = &found {
         former = addresses::of_label(new.labels());
-        // Its log shows why it has failed.
-        match is_broken(new) && new.status() != Status::Created {
-            true => engine.ask(SetAside::with(new.id(), &old.replica)).await?,
-            false => engine.remove(new.id(), RemovalOptions::FORCED).await?,
+        if !postpone(command, engine, new, old).await? {
+            engine.remove(new.id(), RemovalOptions::FORCED).await?;
         }
     }
     let id = rejoin(command, old)
         .await?
         .unwrap_or_else(|| old.id.clone());
     start(command, engine, &id, &former).await
+}
+
+/// Whether another command has stopped a replica since, so that it must stay down.
+fn is_stopped_by_other(command: &Command, old: &Part) -> bool {
+    let desired = command
+        .inventories
+        .desired(&ServiceId::in_project(&command.project, old.service()));
+    let journal = command.journal.lock();
+    let mut callers = journal
+        .created
+        .iter()
+        .filter_map(|new| Caller::of(new.part.labels()));
+    let state = old
+        .labels()
+        .parse(labels::NUMBER)
+        .and_then(|number| desired.run_state(number));
+    matches!(state, Some(RunState::Stopped(digest)) if callers.all(|caller| caller.digest() != digest))
+}
+
+/// Lets an inspected successor wait for a later start, if the command was interrupted. Returns whether it does.
+async fn postpone(command: &Command, engine: &Engine, new: &Container, old: &Part) -> Result<bool> {
+    let nodes = command.inventories.site.nodes();
+    let can_wait = new.status() == Status::Created
+        && name_obstacle(&old.replica).is_none()
+        && nodes.all_have(Capability::DESIRED_STATE);
+    if !(can_wait && command.journal.lock().is_interrupted) || new.generation().is_some() {
+        return Ok(can_wait
+            && new.place() != Place::Current
+            && command.journal.lock().is_interrupted);
+    }
+    // Its owner can have been postponed, and then has another id.
+    let is_owner = |other: &&Created| new.settings().owner() == Some(&other.part.id);
+    let owner = command
+        .journal
+        .lock()
+        .created
+        .iter()
+        .find(is_owner)
+        .map(|owner| owner.part.key().to_owned());
+    let owner = match owner {
+        Some(key) => engine.restore(&key).await,
+        None => None,
+    };
+    let has_data = !new.data().is_empty()
+        || nodes
+            .container(&old.id)
+            .is_some_and(|(_, known)| known.data.is_some());
+    let earlier = nodes
+        .containers()
+        .filter(|known| known.unit() == new.unit() && !known.is_unstarted());
+    let earlier = earlier
+        .filter_map(AnyContainer::generation)
+        .chain(Generation::of(old.labels()));
+    let generation = Generation::after(
+        earlier,
+        if has_data {
+            Order::DeployOnData
+        } else {
+            Order::DeployStopFirst
+        },
+    );
+    engine
+        .ask(Postpone::with(
+            new.id(),
+            generation,
+            owner.unwrap_or_default(),
+        ))
+        .await
+        .map(|_| true)
+}
+
+/// Handles a successor whose predecessor the command has not stopped.
+async fn keep_successor(command: &Command, successor: &Part) -> Result<()> {
+    let nodes = command.inventories.site.nodes();
+    let serving = nodes.containers().find(|known| {
+        known.name == successor.replica && known.is_running && known.key() != successor.key()
+    });
+    if let Some((node, known)) = serving.and_then(|known| nodes.container(&known.id))
+        && let Some((engine, new)) = find(&nodes, successor).await?
+    {
+        postpone(
+            command,
+            &engine,
+            &new,
+            &Part::of_summary(&nodes, node.address, known),
+        )
+        .await?;
+    }
+    follow_owner(command, successor).await
 }
 
 /// Gives a sidecar that has started the owner which has returned.
@@ -256,5 +382,9 @@ async fn start(command: &Command, engine: &Engine, id: &str, former: &[AppAddr])
     }
     let live = Inspected::new(&command.inventories, engine, &inspected);
     live.start(former, &Parameters::default()).await?;
+    command
+        .inventories
+        .note_run_state(&inspected, RunState::Running)
+        .await;
     engine.announce_container(id).await
 }

@@ -1,0 +1,138 @@
+//! Reads what the cluster keeps of the revisions of a service.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use arpanet_core::deployment::{LogLine, PastVersion, ServiceSpec};
+use arpanet_core::{Error, ErrorKind, Result};
+use tokio::time::{Instant, sleep};
+
+use super::{missing, require_desired_states};
+use crate::model::{AnyContainer, DesiredState, ServiceId};
+use crate::services::Services;
+use crate::services::revisions::logs::{FAILED, PastLog, ReadPastLogs};
+use crate::services::revisions::{custody, recorder};
+use crate::transport::RETRY_INTERVAL;
+
+/// The time in which the revision of an `up` that has just ended enters the history.
+const RECORDING_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the desired state of a service that has a revision.
+pub(super) async fn read(services: &Services, service: &ServiceId) -> Result<DesiredState> {
+    require_desired_states(services)?;
+    let deadline = Instant::now() + RECORDING_TIMEOUT;
+    while recorder::find_recorder(services, service).is_some() && Instant::now() < deadline {
+        sleep(RETRY_INTERVAL).await;
+    }
+    let desired = services.inventories.desired(service);
+    if desired.current().is_some() {
+        return Ok(desired);
+    } else if !services
+        .site
+        .nodes()
+        .containers()
+        .any(|known| known.is_in_unit(service))
+    {
+        return Err(missing(service));
+    }
+    let error = Error::new(
+        ErrorKind::NotFound,
+        format!("the service {service} has no revision yet"),
+    );
+    Err(error.with_hint("it gets one at the end of a deploy through the cluster endpoint, as with docker --context arpanet2 compose up"))
+}
+
+pub(super) async fn spec(
+    services: &Services,
+    service: &ServiceId,
+    with_secrets: bool,
+) -> Result<ServiceSpec> {
+    let desired = read(services, service).await?;
+    let not_found =
+        |message: String, hint| Error::new(ErrorKind::NotFound, message).with_hint(hint);
+    let Some(current) = desired.current().filter(|_| desired.versions.is_applied) else {
+        return Err(not_found(
+            format!("{service} belongs to Docker Compose, and has no spec"),
+            "docker compose config prints its settings",
+        ));
+    };
+    let spec = custody::load_template(&services.site, service, current)
+        .await?
+        .spec;
+    let mut spec = spec.ok_or_else(|| {
+        not_found(
+            format!("the spec of {service} is from before the upgrade, and was not stored"),
+            "apply it again",
+        )
+    })?;
+    spec.replicas = desired.numbers().count().try_into().unwrap_or_default();
+    if !with_secrets {
+        spec.container.env.0.values_mut().for_each(String::clear);
+        spec.files.iter_mut().for_each(|file| file.content.clear());
+    }
+    Ok(spec)
+}
+
+pub(super) async fn past_logs(
+    services: &Services,
+    service: &ServiceId,
+    version: PastVersion,
+) -> Result<Vec<LogLine>> {
+    let (revision, hint) = match version {
+        PastVersion::Failed => {
+            require_desired_states(services)?;
+            (
+                FAILED.to_owned(),
+                "only a version that has started and was rolled back has one; --previous prints that of the revision before",
+            )
+        }
+        _ => {
+            let desired = read(services, service).await?;
+            let previous = desired
+                .history()
+                .get(1)
+                .ok_or_else(|| no_previous(service))?;
+            (
+                previous.id.clone(),
+                "the logging driver of its containers must be one that docker logs can read",
+            )
+        }
+    };
+    let answers = services
+        .site
+        .nodes()
+        .ask_each(ReadPastLogs::with(service.to_string(), revision))
+        .await?;
+    let mut logs = Vec::from_iter(answers.found.into_iter().flat_map(|(_, logs)| logs));
+    logs.sort_by_key(|log| log.placed_at);
+    let Some(latest) = logs.last().map(|log| log.revision.clone()) else {
+        return Err(match answers.unreachable.first() {
+            Some(node) => node
+                .unreachable(&format!(
+                    "the log of the {version} version of {service} can be"
+                ))
+                .into(),
+            None => Error::new(
+                ErrorKind::NotFound,
+                format!("no node has a log of the {version} version of {service}"),
+            )
+            .with_hint(hint),
+        });
+    };
+    // A replica that has been on several nodes has several logs, and the last one stays.
+    let by_replica = |log: PastLog| ((log.replica.len(), log.replica), log.lines);
+    let logs = BTreeMap::from_iter(
+        logs.into_iter()
+            .filter(|log| log.revision == latest)
+            .map(by_replica),
+    );
+    Ok(logs.into_values().flatten().collect())
+}
+
+pub(super) fn no_previous(service: &ServiceId) -> Error {
+    let error = Error::new(
+        ErrorKind::NotFound,
+        format!("{service} has no earlier revision"),
+    );
+    error.with_hint(format!("arpanet2 history {service} lists its revisions"))
+}

@@ -1,0 +1,287 @@
+//! Restores the desired states of the services of `apply`, and finishes the rollouts whose node has died.
+//!
+//! A container's own node starts or removes it. Any node that has the template can create one, but only with a majority.
+//! Replicas with data are only started; `status` reports their other differences.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::rollout::{Rollout, Scope};
+use crate::error::{Error, Result};
+use crate::inventory::desired::GetDesiredState;
+use crate::model::{
+    AnyContainer, CallerKind, ContainerSummary, DesiredState, Difference, Member, Place, ServiceId,
+    by_service,
+};
+use crate::services::Services;
+use crate::services::global;
+use crate::services::reconciler::{Duty, Wake};
+use crate::services::replacement::ending::End;
+use crate::services::replacement::members;
+use crate::services::start::Inspected;
+use crate::transport::store::{self, Stored};
+use crate::transport::{ClusterLock, LocalLock};
+
+/// The time for which a difference must last. A client's request changes a container and its desired state one after the other.
+const DELAY: Duration = Duration::from_secs(3);
+/// The pause after a first attempt that has not ended the difference. It doubles with each further one.
+const FIRST_PAUSE: Duration = Duration::from_secs(5);
+const MAX_PAUSE: Duration = Duration::from_secs(5 * 60);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Most changes on other nodes wake no task of this one.
+const IDLE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// What this node can do for a service.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Work {
+    /// The ids of this node's containers that should run.
+    stopped: Vec<String>,
+    /// The ids of this node's containers that should not exist.
+    surplus: Vec<String>,
+    /// Whether containers must be created or replaced.
+    needs_rollout: bool,
+}
+
+impl Work {
+    fn find(services: &Services, desired: &DesiredState, containers: &[&ContainerSummary]) -> Self {
+        let (inventory, mut work) = (services.site.inventory(), Self::default());
+        let is_local = |known: &ContainerSummary| inventory.containers.contains_key(&known.id);
+        let is_repaired = desired.versions.is_applied
+            && desired.current().is_some_and(|current| !current.has_data);
+        let is_settled = containers
+            .iter()
+            .all(|known| known.place() == Place::Current);
+        for difference in desired.compare(containers) {
+            match difference {
+                Difference::Stopped(known)
+                    if is_local(known)
+                        && known.labels().is_applied()
+                        && desired.versions.pending.is_none() =>
+                {
+                    work.stopped.push(known.id.clone());
+                }
+                Difference::Surplus(known) if is_local(known) && known.data.is_none() => {
+                    work.surplus.push(known.id.clone())
+                }
+                Difference::Missing(_) => work.needs_rollout |= is_repaired && is_settled,
+                Difference::Outdated(known) | Difference::Duplicate(known) => {
+                    work.needs_rollout |= is_repaired && is_settled && known.data.is_none()
+                }
+                _ => {}
+            }
+        }
+        work.needs_rollout |= desired.versions.pending.is_some();
+        work
+    }
+}
+
+/// The attempts for one service.
+#[derive(Debug)]
+struct Attempts {
+    work: Work,
+    due: Instant,
+    count: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Repairs(BTreeMap<String, Attempts>);
+
+impl Duty for Repairs {
+    async fn pass(&mut self, services: &Arc<Services>) -> Wake {
+        sleep(POLL_INTERVAL).await;
+        let (site, inventories) = (&services.site, &services.inventories);
+        let (mut earlier, mut states) = (std::mem::take(&mut self.0), inventories.all_desired());
+        states.retain(|_, state| {
+            state.versions.is_applied || !state.exists() || state.versions.pending.is_some()
+        });
+        if states.is_empty() || !inventories.has_desired_states() {
+            return Wake::AtMajorChange(Some(IDLE_INTERVAL));
+        }
+        let (nodes, removals) = (site.nodes(), inventories.removals());
+        let containers = by_service(nodes.containers().filter(|known| !removals.covers(*known)));
+        for (name, desired) in states {
+            let work = Work::find(
+                services,
+                &desired,
+                containers.get(&name).map_or(&[], Vec::as_slice),
+            );
+            if work == Work::default() {
+                continue;
+            }
+            let is_same = |attempts: &Attempts| attempts.work == work;
+            let mut attempts = earlier.remove(&name).filter(is_same).unwrap_or(Attempts {
+                work,
+                due: Instant::now() + DELAY,
+                count: 0,
+            });
+            let service = desired.service();
+            if attempts.due <= Instant::now()
+                && is_possible(services, &desired, &attempts.work).await
+                && let Ok(lock) = site.mutex(LocalLock::Repair(&service)).try_lock_owned()
+            {
+                attempts.due = Instant::now()
+                    + FIRST_PAUSE
+                        .saturating_mul(2_u32.saturating_pow(attempts.count))
+                        .min(MAX_PAUSE);
+                attempts.count += 1;
+                let shared = Arc::clone(services);
+                site.spawn(async move {
+                    // The message can have the log of a container.
+                    if let Err(error) = Box::pin(repair(&shared, &service)).await {
+                        tracing::warn!(%service, fault = ?error.fault, "could not restore the desired state of a service");
+                    }
+                    drop(lock);
+                });
+            }
+            self.0.insert(name, attempts);
+        }
+        // The inventories do not change while a rollout has the service between two differences, so its attempts still count.
+        self.0.extend(
+            earlier
+                .into_iter()
+                .filter(|(_, attempts)| attempts.count > 0 && attempts.due > Instant::now()),
+        );
+        match self.0.is_empty() {
+            true => Wake::AtMajorChange(Some(IDLE_INTERVAL)),
+            false => Wake::After(Duration::ZERO),
+        }
+    }
+}
+
+/// Whether this node can take a step now.
+async fn is_possible(services: &Services, desired: &DesiredState, work: &Work) -> bool {
+    let (site, pending) = (&services.site, desired.versions.pending.as_ref());
+    if !services.inventories.are_current() || !work.stopped.is_empty() {
+        return services.inventories.are_current();
+    }
+    let revision = pending
+        .map(|pending| &pending.revision)
+        .or(desired.current());
+    let can_create = async {
+        let revision = revision.filter(|_| work.needs_rollout)?;
+        // Another node only withdraws the goal of a creator that is down.
+        let is_responsible = revision.creator.is_none_or(|node| {
+            node == site.local.node || (pending.is_some() && site.nodes().engine(node).is_none())
+        });
+        let has_template = store::contains(site, Stored::Template, &revision.template)
+            .await
+            .ok()?;
+        Some(
+            is_responsible
+                && has_template
+                && (pending.is_none() || site.has_ended(&pending?.caller).await),
+        )
+    };
+    site.cluster.has_quorum() && (!work.surplus.is_empty() || can_create.await == Some(true))
+}
+
+async fn repair(services: &Arc<Services>, service: &ServiceId) -> Result<()> {
+    let (site, inventories) = (&services.site, &services.inventories);
+    let turn = site.lock(ClusterLock::Apply(service.clone())).await?;
+    // A node that has been away must not act on its old state.
+    let (answers, desired) = (
+        site.nodes()
+            .ask_each(GetDesiredState::with(service.to_string()))
+            .await?,
+        inventories.desired(service),
+    );
+    let nodes = site.nodes();
+    let containers = inventories.replicas_of(&nodes, service);
+    let work = Work::find(services, &desired, &containers);
+    if !answers
+        .found
+        .iter()
+        .all(|(_, theirs)| desired.includes(theirs))
+        || !is_possible(services, &desired, &work).await
+    {
+        return Ok(());
+    }
+    inventories.check_not_moving(&desired.name, |moving| {
+        containers
+            .iter()
+            .any(|known| moving.has_container(known.key()))
+    })?;
+    for known in &containers {
+        if work.stopped.contains(&known.id) {
+            start(services, known).await?;
+        } else if work.surplus.contains(&known.id) && site.cluster.has_quorum() {
+            tracing::warn!(
+                container = known.name,
+                "removes a replica that the desired state of its service lacks"
+            );
+            let _copies = global::end_copies(
+                inventories,
+                *known,
+                &End::Removal { is_forced: true },
+                false,
+            )
+            .await?;
+            let _lease = site.lock(ClusterLock::Service(service.clone())).await?;
+            members::dismiss(inventories, &Member::published(site.local.node, known)).await?;
+        }
+    }
+    let creation = Work {
+        needs_rollout: work.needs_rollout,
+        ..Work::default()
+    };
+    if !is_possible(services, &desired, &creation).await {
+        return Ok(());
+    }
+    let (revision, scope) = match (&desired.versions.pending, desired.current()) {
+        (Some(pending), _) => (&pending.revision, Scope::Replicas(pending.replicas)),
+        (None, Some(current)) => (current, Scope::Repair),
+        (None, None) => return Ok(()),
+    };
+    let roll_out = async {
+        let is_superseded = |known: &&ContainerSummary| {
+            known.is_from_client()
+                && !desired.versions.is_applied
+                && known.placed_at() > desired.versions.generation
+        };
+        if containers.iter().any(is_superseded)
+            || revision.creator.is_some_and(|node| node != site.local.node)
+        {
+            return Ok(());
+        }
+        tracing::warn!(%service, "restores the desired state of a service");
+        let rollout = Rollout::of_stored(
+            Arc::clone(services),
+            &desired,
+            revision.clone(),
+            (scope, CallerKind::Repair),
+            None,
+        )
+        .await?;
+        rollout.run(&turn).await.map(drop)
+    };
+    let result = roll_out.await.map_err(Error::from);
+    // A rollout that has begun has replaced the goal by its own.
+    if let Some(pending) = &desired.versions.pending {
+        inventories
+            .change_desired(service, |desired| desired.withdraw_pending(&pending.caller))
+            .await?;
+    }
+    result
+}
+
+/// Starts a container of this node, unless a client or a failover has ended it while this node was away.
+async fn start(services: &Services, known: &ContainerSummary) -> Result<()> {
+    let (site, inventories) = (&services.site, &services.inventories);
+    let _lease = site.lock(ClusterLock::Service(known.unit())).await?;
+    let container = site.local.inspect(&known.id).await?;
+    if container.place() == Place::Current && !inventories.removals().stops(known) {
+        let started = Inspected::new(inventories, &site.local, &container)
+            .try_start(&[])
+            .await?;
+        // The inventory has the result. The engine's error can contain secrets.
+        tracing::warn!(
+            container = known.name,
+            has_started = started.is_ok(),
+            "no client of the cluster has stopped this replica"
+        );
+    }
+    inventories.refresh_containers(&[&known.id]).await
+}

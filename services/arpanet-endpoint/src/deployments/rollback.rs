@@ -1,0 +1,193 @@
+//! Deploys a revision from the history of a service.
+
+use std::sync::Arc;
+
+use arpanet_core::deployment::{Applied, ApplyEvent, Operation, RollbackRequest};
+use arpanet_core::{Error, ErrorKind, Result};
+
+use super::rollout::{Rollout, Scope};
+use super::{Events, history, require_desired_states, spawn_operation};
+use crate::model::{AnyContainer, Caller, CallerKind, DesiredState, ServiceId, StoredRevision};
+use crate::services::Services;
+use crate::services::revisions::{custody, images, recorder};
+use crate::transport::{ClusterLock, peer_requests};
+
+/// The kind, the message and the hint of an error.
+type Failure = (ErrorKind, String, Option<String>);
+
+peer_requests! {
+    /// Makes the [creator](StoredRevision::creator) of a revision run a rollback, and replies at its end.
+    POST "services/rollback" since DESIRED_STATE: RollBack(service: String; request: RollbackRequest) -> Result<Applied, Failure>;
+}
+
+/// Returns when it is this call's turn, and the revision is known.
+pub(super) async fn begin(
+    services: Arc<Services>,
+    service: ServiceId,
+    request: &RollbackRequest,
+) -> Result<Operation<ApplyEvent, Applied>> {
+    require_desired_states(&services)?;
+    let site = Arc::clone(&services.site);
+    let turn = site.lock(ClusterLock::Apply(service.clone())).await?;
+    recorder::catch_up(&services, &service).await;
+    let desired = history::read(&services, &service).await?;
+    let revision = select(&services, &desired, request).await?.clone();
+    if let Some(creator) = revision.creator.filter(|node| *node != site.local.node) {
+        let nodes = site.nodes();
+        let engine = nodes.engine(creator).cloned().ok_or_else(|| {
+            let (name, number) = (nodes.name(creator), revision.number);
+            let error = Error::new(
+                ErrorKind::Unavailable,
+                format!(
+                    "revision {number} of {service} mounts files of {name}, which is unreachable"
+                ),
+            );
+            error.with_hint(format!(
+                "start {name}, or deploy that version from a host that has the files"
+            ))
+        })?;
+        let call = RollBack::with(service.to_string(), &request.clone().to(revision.number));
+        return Ok(spawn_operation(&site, |_| async move {
+            engine.ask(call).await?.map_err(from_failure)
+        }));
+    }
+    Ok(spawn_operation(&site, |events| async move {
+        let scope = Scope::Replicas(desired.numbers().count());
+        let revision = StoredRevision {
+            node: services.site.local.node,
+            ..revision
+        };
+        let rollout = Rollout::of_stored(
+            services,
+            &desired,
+            revision,
+            (scope, CallerKind::Api),
+            Some(events),
+        )
+        .await?;
+        let mut applied = rollout.run(&turn).await?;
+        if rollout.template.has_hook && !applied.changes.is_empty() {
+            applied.warnings.push(format!(
+                "the new containers of {service} lack the effects of its post_start hook"
+            ));
+        }
+        Ok(applied)
+    }))
+}
+
+/// Handles [`RollBack`].
+pub(crate) async fn on_request(
+    services: Arc<Services>,
+    RollBack { service, request }: RollBack,
+) -> Result<Applied, Failure> {
+    let result = async {
+        begin(services, ServiceId::from_name(&service), &request)
+            .await?
+            .finished()
+            .await
+    };
+    result.await.map_err(|error| {
+        (
+            error.kind(),
+            error.message_with_causes(),
+            error.hint().map(str::to_owned),
+        )
+    })
+}
+
+fn from_failure((kind, message, hint): Failure) -> Error {
+    hint.into_iter()
+        .fold(Error::new(kind, message), Error::with_hint)
+}
+
+/// Returns the revision of a request, unless the service must not get it now.
+async fn select<'a>(
+    services: &Services,
+    desired: &'a DesiredState,
+    request: &RollbackRequest,
+) -> Result<&'a StoredRevision> {
+    let (service, nodes, all) = (desired.service(), services.site.nodes(), desired.history());
+    let containers = services.inventories.replicas_of(&nodes, &service);
+    for caller in Vec::from_iter(
+        containers
+            .iter()
+            .filter(|known| known.is_unstarted())
+            .filter_map(|known| Caller::of(known.labels())),
+    ) {
+        if !services.site.has_ended(&caller).await {
+            let error = Error::new(
+                ErrorKind::Conflict,
+                format!(
+                    "a client of {} is deploying {service}",
+                    nodes.name(caller.node)
+                ),
+            );
+            return Err(error.with_hint(
+                "wait for the end of that command; after its cancellation, that takes 20 s",
+            ));
+        }
+    }
+    // After an interrupted `up`, the version before that is still the current revision.
+    let is_interrupted = !desired.versions.is_applied
+        && containers
+            .iter()
+            .any(|known| known.revision() != all[0].id && known.placed_at() > all[0].generation);
+    let revision = match request.to {
+        None => all
+            .get(usize::from(!is_interrupted))
+            .ok_or_else(|| history::no_previous(&service))?,
+        Some(number) => all
+            .iter()
+            .find(|revision| revision.number == number)
+            .ok_or_else(|| {
+                let numbers =
+                    Vec::from_iter(all.iter().map(|revision| revision.number.to_string()))
+                        .join(", ");
+                Error::new(
+                    ErrorKind::NotFound,
+                    format!("{service} has no revision {number}"),
+                )
+                .with_hint(format!("choose one of {numbers}"))
+            })?,
+    };
+    if (revision.has_data || containers.iter().any(|known| known.data.is_some()))
+        && !request.confirm_data
+    {
+        let message = format!(
+            "{service} has data, which a later version can have converted, and which revision {} could damage",
+            revision.number
+        );
+        return Err(Error::new(ErrorKind::Conflict, message)
+            .with_hint("back the data up, and confirm the rollback with confirm_data"));
+    }
+    Ok(revision)
+}
+
+impl Rollout {
+    /// Prepares the rollout of a revision that the cluster has stored.
+    pub(super) async fn of_stored(
+        services: Arc<Services>,
+        desired: &DesiredState,
+        revision: StoredRevision,
+        (scope, kind): (Scope, CallerKind),
+        events: Option<Events<ApplyEvent, Applied>>,
+    ) -> Result<Self> {
+        let (site, service) = (&services.site, desired.service());
+        let template = custody::load_template(site, &service, &revision).await?;
+        let (image_name, image) = images::provide(&services, &revision).await?;
+        let call = site.open_call(Caller::new(site.local.node, kind));
+        let name_pattern = desired.versions.name_pattern.clone();
+        Ok(Self {
+            services,
+            service,
+            template,
+            revision,
+            name_pattern,
+            image,
+            image_name,
+            scope,
+            call,
+            events,
+        })
+    }
+}

@@ -1,0 +1,501 @@
+//! Gives a service the replicas of one revision. An `apply`, a rollback and a repair all end here.
+//!
+//! The goal is stored first, and all new containers are created under temporary names. So an error up to there changes nothing that
+//! runs. They then get the suffix `next`. If this node dies at any point, another one finishes the rollout.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use arpanet_core::application::ServingState;
+use arpanet_core::deployment::{
+    Applied, ApplyEvent, ApplyStage, ChangeKind, Deployment, PlannedChange, Update,
+};
+use arpanet_core::{Error, ErrorKind, NodeAddr, Result, label};
+use futures_util::future::{join_all, try_join_all};
+use tokio::time::{Instant, sleep};
+
+use super::{Events, check_not_composed, provisions, state};
+use crate::decisions::creation::Plan;
+use crate::decisions::replicas::{Differences, Goal};
+use crate::decisions::steps::{Action, Situation};
+use crate::docker::labels;
+use crate::images::ClusterImage;
+use crate::model::{
+    AnyContainer, ContainerSummary, DesiredState, Member, Order, PendingRollout, Place, RunState,
+    ServiceId, StoredRevision,
+};
+use crate::services::creation::{self, Created};
+use crate::services::replacement::driver::Driver;
+use crate::services::replacement::ending::End;
+use crate::services::replacement::{groups, listing, members, readiness, sidecars};
+use crate::services::revisions::{Template, custody, recorder};
+use crate::services::{Services, global, ports, start};
+use crate::transport::{Lease, OpenCall, RETRY_INTERVAL};
+
+/// The replicas that a rollout concerns.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Scope {
+    /// The service gets this number of them, and the revision becomes its current one.
+    Replicas(usize),
+    /// Those that differ from the desired state, which stays as it is.
+    Repair,
+}
+
+pub(super) struct Rollout {
+    pub(super) services: Arc<Services>,
+    pub(super) service: ServiceId,
+    pub(super) template: Template,
+    pub(super) revision: StoredRevision,
+    /// See [`Goal::name_pattern`].
+    pub(super) name_pattern: String,
+    pub(super) image: ClusterImage,
+    /// The name by which all nodes can get the image. It differs from that of the template if that has moved to another image.
+    pub(super) image_name: String,
+    pub(super) scope: Scope,
+    pub(super) call: OpenCall,
+    pub(super) events: Option<Events<ApplyEvent, Applied>>,
+}
+
+impl Rollout {
+    /// `turn` is the lock between the writers of the service.
+    pub(super) async fn run(&self, turn: &Lease) -> Result<Applied> {
+        let mut applied = self.empty_result();
+        let result = Box::pin(self.change(turn, &mut applied)).await;
+        match state::get(&self.services.inventories, &self.service) {
+            Some(deployment) => applied.deployment = deployment,
+            None if self.is_applied() => {
+                provisions::release_network(
+                    &self.services,
+                    self.service.project().unwrap_or_default(),
+                )
+                .await
+            }
+            None => {}
+        }
+        result.map(|()| applied)
+    }
+
+    /// Returns the changes of [`run`](Self::run), without making them.
+    pub(super) async fn preview(&self) -> Result<Applied> {
+        let (services, mut applied) = (&*self.services, self.empty_result());
+        let members = listing::list(&services.inventories, &self.service).await?;
+        self.check_changeable(&members)?;
+        let (differences, mut earlier) = (self.compare(&members), Vec::new());
+        let new_network = provisions::own_network(&self.template.settings)
+            .filter(|name| !services.site.is_cluster_network(name));
+        for mut replica in self.requests(&differences).await? {
+            // For the placement, this label has the same effect as the network that a real call would create.
+            if let Some(name) = &new_network {
+                replica.request.settings.set_label(label::NET, name);
+            }
+            let plan = creation::preview(services, replica.request, &mut earlier).await?;
+            ports::check_planned(&services.site, &plan, &members).await?;
+            record_creation(&mut applied, &plan, &differences);
+        }
+        record_others(&mut applied, &differences);
+        applied.deployment =
+            state::get(&services.inventories, &self.service).unwrap_or(applied.deployment);
+        Ok(applied)
+    }
+
+    fn empty_result(&self) -> Applied {
+        Applied::new(
+            Deployment::absent(self.service.to_string()),
+            Vec::new(),
+            Vec::new(),
+        )
+    }
+
+    fn is_applied(&self) -> bool {
+        self.template.settings.labels().is_applied()
+    }
+
+    pub(super) fn goal(&self) -> Goal<'_> {
+        let replicas = match self.scope {
+            Scope::Replicas(count) => count,
+            Scope::Repair => 0,
+        };
+        Goal {
+            name_pattern: &self.name_pattern,
+            revision: &self.revision.id,
+            replicas,
+        }
+    }
+
+    fn compare<'m>(&self, members: &'m [Member]) -> Differences<'m> {
+        match self.scope {
+            Scope::Replicas(_) => self.goal().compare(members),
+            Scope::Repair => self
+                .goal()
+                .compare_for_repair(&self.services.inventories.desired(&self.service), members),
+        }
+    }
+
+    /// A caller that does not read its events must not delay the deploy.
+    pub(super) fn report(&self, stage: ApplyStage, subject: &str, node: NodeAddr) {
+        if let Some(events) = &self.events {
+            let _ = events.try_send(Update::Event(ApplyEvent::new(
+                stage,
+                subject.to_owned(),
+                node,
+            )));
+        }
+    }
+
+    fn report_step(&self, member: &Member, action: Action) {
+        let stage = match action {
+            Action::Launch => ApplyStage::Starting,
+            Action::Rename(Place::Current) => ApplyStage::Serving,
+            Action::Rename(Place::Old) => ApplyStage::Stopping,
+            Action::Rename(Place::Failed) => ApplyStage::Failed,
+            Action::Remove => ApplyStage::Removing,
+            Action::Rename(_) | Action::Retire => return,
+        };
+        self.report(stage, &member.replica, member.node);
+    }
+
+    async fn change(&self, turn: &Lease, applied: &mut Applied) -> Result<()> {
+        let inventories = &self.services.inventories;
+        let observer = |member: &Member, action| self.report_step(member, action);
+        let _group_turn = self.take_turn_in_group().await?;
+        let mut driver = Driver::lock(inventories, self.service.clone()).await?;
+        driver.observer = Some(&observer);
+        let members = self.settle(&mut driver).await?;
+        recorder::catch_up(&self.services, &self.service).await;
+        let differences = self.compare(&members);
+        let prepare = async {
+            let requests = self.requests(&differences).await?;
+            if differences.has_changes() {
+                self.store_goal().await?;
+            }
+            self.create_all(requests, &members, turn).await
+        };
+        let created = match prepare.await {
+            Ok(created) => created,
+            Err(error) => return Err(self.give_up(error).await),
+        };
+        created
+            .iter()
+            .for_each(|new| record_creation(applied, &new.plan, &differences));
+        record_others(applied, &differences);
+        let members = match self.replace(&mut driver, &created, &differences).await {
+            Ok(members) => members,
+            // Some replicas can have the new revision, so the goal stays until the others have it, too.
+            Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
+            Err(error) => return Err(self.give_up(error).await),
+        };
+        let is_surplus = |member: &Member| {
+            differences
+                .surplus
+                .iter()
+                .chain(&differences.duplicates)
+                .any(|other| other.key == member.key)
+        };
+        self.commit(Vec::from_iter(members.iter().filter(|member| {
+            member.place == Place::Current && !is_surplus(member)
+        })))
+        .await?;
+        // The deploy has not waited for the replicas that it could not have rolled back.
+        let is_unconfirmed = |member: &&Member| {
+            let is_new = created
+                .iter()
+                .any(|new| new.plan.occupant.key == member.key);
+            let is_kept = differences.kept.iter().any(|other| other.key == member.key);
+            (is_new && member.generation.order == Order::DeployOnData)
+                || (is_kept && !self.is_well(member))
+        };
+        // A failover must not wait for these.
+        drop(driver);
+        let confirmations = members
+            .iter()
+            .filter(is_unconfirmed)
+            .map(|member| self.confirm(member));
+        join_all(Vec::from_iter(confirmations))
+            .await
+            .into_iter()
+            .collect::<Result<()>>()?;
+        Box::pin(self.spread()).await
+    }
+
+    /// Lets the new containers take over, and removes the surplus ones. Returns the containers after the handover.
+    async fn replace(
+        &self,
+        driver: &mut Driver<'_>,
+        created: &[Created],
+        differences: &Differences<'_>,
+    ) -> Result<Vec<Member>> {
+        self.dismiss(&differences.duplicates).await?;
+        let stops_first = created.iter().any(|new| new.plan.order().stops_first());
+        if stops_first {
+            self.dismiss(&differences.surplus).await?;
+        }
+        let mut with_sidecars = BTreeSet::new();
+        for new in created
+            .iter()
+            .filter(|new| new.plan.settings.labels().sidecars().next().is_some())
+        {
+            with_sidecars.extend(sidecars::enlist(&new.engine, new.container.id()).await?);
+        }
+        let enlistments = created
+            .iter()
+            .map(|new| driver.enlist(&new.engine, new.container.id()));
+        let successors = try_join_all(Vec::from_iter(enlistments)).await?;
+        let (members, ()) = tokio::join!(
+            driver.roll_out(&successors),
+            sidecars::settle(&self.services.inventories, with_sidecars)
+        );
+        let members = members?;
+        if !stops_first {
+            self.dismiss(&differences.surplus).await?;
+        }
+        Ok(members)
+    }
+
+    /// Stores the goal, so that another node can finish the rollout.
+    async fn store_goal(&self) -> Result<()> {
+        let (inventories, Scope::Replicas(replicas)) = (&self.services.inventories, self.scope)
+        else {
+            return Ok(());
+        };
+        if inventories.has_desired_states() {
+            custody::store_template(&self.services.site, &self.service, &self.template).await?;
+        }
+        let pending = PendingRollout {
+            revision: self.revision.clone(),
+            replicas,
+            caller: self.call.caller.clone(),
+        };
+        let store = |desired: &mut DesiredState| {
+            desired.assign_manager(self.is_applied(), &self.name_pattern);
+            desired.change_versions(|versions| versions.pending = Some(pending.clone()));
+        };
+        Ok(inventories.change_desired(&self.service, store).await?)
+    }
+
+    /// Withdraws the stored goal after an error, and returns that. A repair then restores the current revision where that is necessary.
+    async fn give_up(&self, error: Error) -> Error {
+        let withdraw = |desired: &mut DesiredState| desired.withdraw_pending(&self.call.caller);
+        // After a failure of this, the next attempt at the goal withdraws it.
+        let _ = self
+            .services
+            .inventories
+            .change_desired(&self.service, withdraw)
+            .await;
+        error
+    }
+
+    /// Makes the revision the current one, with these replicas.
+    async fn commit(&self, replicas: Vec<&Member>) -> Result<()> {
+        let (services, numbers) = (
+            &*self.services,
+            BTreeSet::from_iter(replicas.iter().map(|member| member.number)),
+        );
+        let desired = services.inventories.desired(&self.service);
+        let has_template = desired
+            .kept_revisions()
+            .any(|stored| stored.template == self.revision.template);
+        let is_current = desired.current().map(|current| &current.template)
+            == (!numbers.is_empty()).then_some(&self.revision.template)
+            && desired.numbers().eq(numbers.iter().copied())
+            && numbers
+                .iter()
+                .all(|number| desired.run_state(*number) == Some(RunState::Running))
+            && (desired.versions.pending.is_none() && desired.overruled().is_none());
+        if is_current
+            || matches!(self.scope, Scope::Repair)
+            || !services.inventories.has_desired_states()
+        {
+            return Ok(());
+        }
+        if !has_template && !numbers.is_empty() {
+            custody::store_template(&services.site, &self.service, &self.template).await?;
+        }
+        let commit = |desired: &mut DesiredState| {
+            if numbers.is_empty() {
+                return desired.remove();
+            }
+            desired.assign_manager(self.is_applied(), &self.name_pattern);
+            desired.push_revision(StoredRevision {
+                generation: desired.next_generation(),
+                deployed_at: labels::now() / 1_000_000_000,
+                image_nodes: custody::first_image_nodes(replicas.iter().map(|member| member.node)),
+                ..self.revision.clone()
+            });
+            (desired.versions.pending, desired.versions.is_suspended) = (None, false);
+            desired.reset_replicas(numbers.iter().copied());
+        };
+        services
+            .inventories
+            .change_desired(&self.service, commit)
+            .await?;
+        let (shared, service) = (Arc::clone(&self.services), self.service.clone());
+        services
+            .site
+            .spawn(async move { custody::notify(&shared, &service).await });
+        Ok(())
+    }
+
+    /// Gives the other nodes their copies if the service is global, and removes them if it has no replica.
+    async fn spread(&self) -> Result<()> {
+        let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
+        let (service, removals) = (self.service.clone(), inventories.removals());
+        let is_original = |known: &&ContainerSummary| {
+            global::is_original(*known)
+                && known.is_in_unit(&service)
+                && known.place() == Place::Current
+                && !removals.covers(*known)
+        };
+        let mut originals = nodes
+            .iter()
+            .filter_map(|node| Some((node.address, node.containers().find(is_original)?)));
+        if let Some((node, original)) = originals.next() {
+            let spread = global::spread(nodes.live_engine(node)?, &original.id).await;
+            spread
+                .map_err(|error| error.with_hint("correct the cause, or apply another version"))?;
+        } else if !global::copies(inventories, &service.to_string()).is_empty() {
+            global::end_family(
+                inventories,
+                service.to_string(),
+                &End::Removal { is_forced: false },
+                false,
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the other members of its group are ready, if the rollout replaces a container.
+    async fn take_turn_in_group(&self) -> Result<Option<Lease>> {
+        let (inventories, group) = (
+            &self.services.inventories,
+            ServiceId::group(self.template.settings.labels(), ""),
+        );
+        let is_own = |known: &ContainerSummary| known.is_in_unit(&self.service);
+        let is_outdated =
+            |known: &ContainerSummary| is_own(known) && known.revision() != self.revision.id;
+        match labels::is_named_group(&group)
+            && inventories.site.nodes().containers().any(is_outdated)
+        {
+            true => Ok(groups::take_turn(inventories, &group, is_own).await?),
+            false => Ok(None),
+        }
+    }
+
+    /// Ends the deploy that an earlier call has left, and returns the containers of the service.
+    async fn settle(&self, driver: &mut Driver<'_>) -> Result<Vec<Member>> {
+        let (site, inventories) = (&self.services.site, &self.services.inventories);
+        let (since, mut members) = (Instant::now(), driver.members().await?);
+        // The replicas of an agent that restarts would otherwise be replaced.
+        while (members.iter()).any(|member| member.is_lost && site.can_return(member.node, since)) {
+            sleep(RETRY_INTERVAL).await;
+            members = driver.members().await?;
+        }
+        self.check_changeable(&members)?;
+        let situation = Situation {
+            members: &members,
+            requested: None,
+            verdicts: &BTreeMap::new(),
+        };
+        if situation.is_settled() {
+            return Ok(members);
+        }
+        for member in &members {
+            let waits_for_client = !member.is_complete() && !member.has_started;
+            if member.place == Place::Temporary
+                || (member.place == Place::Next && (member.is_lost || waits_for_client))
+            {
+                members::dismiss(inventories, member).await?;
+            }
+        }
+        Ok(driver.settle().await?)
+    }
+
+    /// Fails if a change could split or abandon the data of the service.
+    fn check_changeable(&self, members: &[Member]) -> Result<()> {
+        let (site, inventories) = (&self.services.site, &self.services.inventories);
+        let service = &self.service;
+        if self.is_applied() {
+            check_not_composed(service, members)?;
+        }
+        for member in members {
+            inventories.check_not_moving(&service.to_string(), |moving| {
+                moving.has_container(&member.key)
+            })?;
+            start::check_unique(site, member.node, &member.name)?;
+            let nodes = site.nodes();
+            let node = nodes.get(member.node).filter(|_| member.is_lost);
+            for lost in node.into_iter().flat_map(|node| inventories.lost_on(node)) {
+                let must_stay = lost.summary.data.is_some() || lost.is_on_hidden_node();
+                if lost.summary.id == member.id && must_stay {
+                    return Err(lost.unreachable().into());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn dismiss(&self, replicas: &[&Member]) -> Result<()> {
+        let dismissals = replicas.iter().map(|member| {
+            self.report(ApplyStage::Removing, &member.replica, member.node);
+            members::dismiss(&self.services.inventories, member)
+        });
+        let results = join_all(Vec::from_iter(dismissals)).await;
+        Ok(results.into_iter().collect::<crate::error::Result<()>>()?)
+    }
+
+    fn is_well(&self, member: &Member) -> bool {
+        let nodes = self.services.site.nodes();
+        let state = nodes.container(&member.id).map(|(_, known)| known.state());
+        member.serves_unseen || (member.is_running && state == Some(ServingState::Running))
+    }
+
+    /// Starts a replica unless it runs, and waits until it is ready.
+    async fn confirm(&self, member: &Member) -> Result<()> {
+        let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
+        let engine = nodes.live_engine(member.node)?;
+        if !member.is_running {
+            self.report(ApplyStage::Starting, &member.replica, member.node);
+        }
+        let verdict = readiness::start_and_wait(inventories, engine, &member.id).await?;
+        let _ = engine.announce(&[&member.id]).await;
+        verdict.map_err(|cause| {
+            let message = format!("{} on {} {cause}", member.replica, engine.name);
+            Error::new(ErrorKind::NotReady, message).with_hint(
+                "it stays, because a rollback cannot undo what it has written; correct the cause, or apply another version",
+            )
+        })
+    }
+}
+
+fn record_creation(applied: &mut Applied, plan: &Plan, differences: &Differences<'_>) {
+    let replica = plan.replica().to_owned();
+    let kind = match plan.order().stops_first() {
+        _ if differences
+            .outdated
+            .iter()
+            .all(|old| old.replica != replica) =>
+        {
+            ChangeKind::Create
+        }
+        true => ChangeKind::Recreate,
+        false => ChangeKind::Replace,
+    };
+    applied
+        .changes
+        .push(PlannedChange::new(replica, kind, plan.occupant.node));
+    applied.warnings.extend(plan.warnings.clone());
+}
+
+/// Records the changes that need no new container.
+fn record_others(applied: &mut Applied, differences: &Differences<'_>) {
+    let stopped = differences.kept.iter().filter(|member| !member.is_running);
+    let removed = differences.duplicates.iter().chain(&differences.surplus);
+    let starts = stopped.map(|member| (member, ChangeKind::Start));
+    for (member, kind) in starts.chain(removed.map(|member| (member, ChangeKind::Remove))) {
+        applied.changes.push(PlannedChange::new(
+            member.replica.clone(),
+            kind,
+            member.node,
+        ));
+    }
+}

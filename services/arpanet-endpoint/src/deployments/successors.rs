@@ -1,0 +1,204 @@
+//! Creates the new containers of a [`Rollout`], with their files and their sidecars.
+
+use arpanet_core::deployment::ApplyStage;
+use arpanet_core::{Error, ErrorKind, Result};
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+
+use super::provisions;
+use super::rollout::Rollout;
+use crate::decisions::ownership;
+use crate::decisions::replicas::Differences;
+use crate::decisions::request::ContainerRequest;
+use crate::docker::{Container, labels};
+use crate::model::{AnyContainer, Generation, Member, NO_PREDECESSOR, Order, temporary_name};
+use crate::services::creation::Created;
+use crate::services::ports;
+use crate::services::replacement::members;
+use crate::services::replacement::sidecars::{ListSidecars, RenewSidecar};
+use crate::services::successor::Changes;
+use crate::transport::Lease;
+
+/// The number of containers that are created at a time.
+const CONCURRENT_CREATIONS: usize = 8;
+
+/// The request for a new container, and the sidecars of its predecessor.
+pub(super) struct NewReplica {
+    pub(super) request: ContainerRequest,
+    sidecars: Vec<Container>,
+}
+
+impl Rollout {
+    /// Returns the requests for all new containers.
+    pub(super) async fn requests(&self, differences: &Differences<'_>) -> Result<Vec<NewReplica>> {
+        let mut requests = Vec::new();
+        for old in &differences.outdated {
+            requests.push(self.request(old.number, &old.replica, Some(old)).await?);
+        }
+        for &number in &differences.added {
+            let name = self.goal().name(number);
+            if self
+                .services
+                .inventories
+                .check_name_is_free(&name)
+                .await
+                .is_err()
+            {
+                return Err(ownership::name_is_taken(&name).into());
+            }
+            requests.push(self.request(number, &name, None).await?);
+        }
+        Ok(requests)
+    }
+
+    async fn request(
+        &self,
+        number: u32,
+        replica: &str,
+        predecessor: Option<&Member>,
+    ) -> Result<NewReplica> {
+        let (site, mut settings, mut sidecars) = (
+            &self.services.site,
+            self.template.replica(number, replica),
+            Vec::new(),
+        );
+        if let Some(old) = predecessor.filter(|old| !old.is_lost) {
+            let engine = site.nodes().live_engine(old.node)?.clone();
+            let earlier = engine.inspect(&old.id).await?;
+            // As in Compose, a successor keeps the anonymous volumes, which can be all data of a database.
+            for mount in self
+                .image
+                .mounts_with(&settings)
+                .iter()
+                .filter(|own| own.is_anonymous())
+            {
+                if let Some(volume) = earlier
+                    .mounts()
+                    .iter()
+                    .find(|old| old.is_anonymous() && old.target == mount.target)
+                {
+                    settings.pin_volume(volume, false);
+                }
+            }
+            // The owner in the template of a sidecar has been replaced since.
+            if let Some(owner) = earlier
+                .settings()
+                .owner()
+                .filter(|_| settings.owner().is_some())
+            {
+                settings.set_owner(owner);
+            }
+            if !old.is_applied {
+                sidecars = engine.ask(ListSidecars::with(&old.id)).await?;
+            }
+        }
+        if let Some((sidecar, data)) = sidecars
+            .iter()
+            .find_map(|own| Some((own.name(), own.data().into_iter().next()?)))
+        {
+            let message = format!(
+                "{replica} has the sidecar {sidecar}, which uses {data}, and cannot run beside its successor"
+            );
+            return Err(Error::new(ErrorKind::Conflict, message).with_hint(
+                "stop the sidecar first, or deploy the earlier version with docker compose up",
+            ));
+        }
+        let shown_image = Some(settings.image().to_owned()).filter(|name| *name != self.image_name);
+        settings.set_image(&self.image_name);
+        let id = predecessor.map_or(NO_PREDECESSOR, |old| &old.id);
+        let mut request = ContainerRequest::new(
+            &temporary_name(id, replica),
+            settings,
+            site.parameters_for(self.template.version),
+        )?;
+        request.predecessor = Some(format!("{id:.12}"));
+        request.image_id.clone_from(&self.image.latest.id);
+        (request.shown_image, request.caller) = (shown_image, Some(self.call.caller.clone()));
+        request.sidecars = sidecars.iter().map(|_| labels::new_id()).collect();
+        if let Some(old) = predecessor.filter(|_| !sidecars.is_empty()) {
+            request.constraint = old.node.to_string().parse()?;
+        }
+        Ok(NewReplica { request, sidecars })
+    }
+
+    /// Creates all of these containers, or none.
+    pub(super) async fn create_all(
+        &self,
+        replicas: Vec<NewReplica>,
+        members: &[Member],
+        turn: &Lease,
+    ) -> Result<Vec<Created>> {
+        let site = &self.services.site;
+        let _network = match replicas.is_empty() {
+            true => None,
+            false => Some(provisions::hold_network(site, &self.template.settings).await?),
+        };
+        let creations = replicas.into_iter().map(|replica| self.create(replica));
+        let results: Vec<Result<Created>> = stream::iter(Vec::from_iter(creations))
+            .buffered(CONCURRENT_CREATIONS)
+            .collect()
+            .await;
+        let (mut created, mut outcome) = (Vec::new(), Ok(()));
+        for result in results {
+            outcome = outcome.and(result.map(|new| created.push(new)));
+        }
+        if let Some(first) = created.first().filter(|_| outcome.is_ok()) {
+            outcome = ports::check_planned(site, &first.plan, members)
+                .await
+                .map_err(Error::from);
+        }
+        // Another writer can have had its turn meanwhile.
+        let Err(error) = outcome.and_then(|()| Ok(turn.check()?)) else {
+            return Ok(created);
+        };
+        // The node of each also removes it when this call has ended, and so it does with new sidecars.
+        join_all(Vec::from_iter(
+            created
+                .iter()
+                .map(|new| members::remove(&new.engine, new.container.id())),
+        ))
+        .await;
+        Err(error)
+    }
+
+    async fn create(&self, NewReplica { request, sidecars }: NewReplica) -> Result<Created> {
+        let (keys, nodes) = (request.sidecars.clone(), self.services.site.nodes());
+        let created = provisions::create(&self.services, &self.template.uploads, request).await?;
+        // A sidecar keeps its settings, as in a move.
+        let order = if created.plan.order().stops_first() {
+            Order::MoveStopFirst
+        } else {
+            Order::MoveStartFirst
+        };
+        for (sidecar, key) in sidecars.iter().zip(keys) {
+            let earlier = nodes
+                .containers()
+                .filter(|known| known.unit() == sidecar.unit())
+                .filter_map(AnyContainer::generation);
+            let all_labels = [
+                (labels::ID, key),
+                (
+                    labels::GENERATION,
+                    Generation::after(earlier, order).to_label(),
+                ),
+                (labels::CALLER, self.call.caller.to_label()),
+            ];
+            let changes = Changes {
+                owner: Some(created.container.id().to_owned()),
+                labels: all_labels
+                    .map(|(name, value)| (name.to_owned(), value))
+                    .into(),
+            };
+            created
+                .engine
+                .ask(RenewSidecar::with(sidecar.id(), &changes))
+                .await?;
+        }
+        self.report(
+            ApplyStage::Created,
+            created.plan.replica(),
+            created.engine.node,
+        );
+        Ok(created)
+    }
+}

@@ -1,0 +1,158 @@
+//! Keeps the images of revisions. They need no name for that, so a user's tags behave as on one engine.
+
+use super::custody::image_keepers;
+use crate::error::{Error, Result};
+use crate::images::local::{self, untag};
+use crate::images::{ClusterImage, resolve};
+use crate::inventory::Owner;
+use crate::keepers;
+use crate::model::{AnyContainer, ContainerSummary, StoredRevision};
+use crate::services::Services;
+
+/// The start of the tag that an image gets for a rollback if it has lost its name. The id of the revision follows.
+pub(crate) const TAG_PREFIX: &str = "arpanet2-revision:";
+
+/// Makes sure that this node's engine has the image of a revision.
+///
+/// If it `is_current`, the containers of its service protect it from prunes. An earlier image needs a keeper.
+pub(super) async fn keep(
+    services: &Services,
+    revision: &StoredRevision,
+    is_current: bool,
+) -> Result<()> {
+    let (catalog, engine) = (&services.images, &services.site.local);
+    let local_id = match local::inspect(catalog, &revision.image_id).await {
+        Err(error) if error.is_not_found() => {
+            let image = find(services, revision).await?;
+            let local_id = catalog.copy_untagged(image.source(""), engine).await?;
+            image.inherit_on(engine, &local_id).await?;
+            local_id
+        }
+        found => found?.local_id,
+    };
+    services
+        .holdings
+        .images
+        .lock()
+        .insert(revision.image_id.clone(), local_id.clone());
+    match is_current || has_container(services, &local_id, "") {
+        true => Ok(()),
+        false => {
+            keepers::keep(
+                &services.inventories,
+                &Owner::of_revision(&revision.image_id),
+                Some(&local_id),
+                [],
+            )
+            .await
+        }
+    }
+}
+
+/// Protects the image of a container that is about to be removed, because a prune often follows a deploy at once.
+pub(super) async fn keep_replaced(services: &Services, known: &ContainerSummary) {
+    let (inventories, service, id) = (&services.inventories, known.unit(), known.revision());
+    let desired = inventories.desired(&service);
+    if let Some(revision) = desired.history().iter().find(|revision| revision.id == id)
+        && image_keepers(&services.site, &service, revision).contains(&services.site.local.node)
+        && let Some(local_id) = inventories
+            .last_listed(&known.id)
+            .map(|listed| listed.image_id().to_owned())
+        && !has_container(services, &local_id, &known.id)
+        && let Err(error) = keepers::keep(
+            inventories,
+            &Owner::of_revision(&revision.image_id),
+            Some(&local_id),
+            [],
+        )
+        .await
+    {
+        tracing::warn!(%error, %service, "could not protect the image of an earlier revision from a prune");
+    }
+}
+
+/// Whether a container of this node runs or will run with an image, other than the one with the id `except`.
+fn has_container(services: &Services, local_id: &str, except: &str) -> bool {
+    let inventory = services.site.inventory();
+    let serving = inventory
+        .containers
+        .values()
+        .filter(|known| (known.is_serving() || known.is_unstarted()) && known.id != except);
+    serving
+        .filter_map(|known| services.inventories.last_listed(&known.id))
+        .any(|listed| listed.image_id() == local_id)
+}
+
+/// Ends the keepers and the tags of all images but those of these revisions.
+pub(super) async fn release(services: &Services, revisions: &[&StoredRevision]) {
+    let is_kept = |id: &str| revisions.iter().any(|revision| revision.image_id == id);
+    services.holdings.images.lock().retain(|id, _| is_kept(id));
+    for owner in services.inventories.claims.owners() {
+        if owner.revision_image().is_some_and(|id| !is_kept(id)) {
+            let _ = keepers::release(&services.inventories, &owner).await;
+        }
+    }
+    for name in services.images.tags.snapshot().tags.keys() {
+        if name
+            .strip_prefix(TAG_PREFIX)
+            .is_some_and(|id| revisions.iter().all(|revision| revision.id != id))
+            && untag(&services.site.local, name).await.is_ok()
+        {
+            let mut table = services.images.tags.lock().await;
+            table.tags.remove(name);
+            services.images.tags.store(&table).await;
+        }
+    }
+}
+
+/// Looks the image of a revision up by its id.
+async fn find(services: &Services, revision: &StoredRevision) -> Result<ClusterImage> {
+    let (image, nodes) = (
+        resolve(&services.images, &revision.image_id).await?,
+        services.site.nodes(),
+    );
+    let (name, mut down) = (
+        &revision.image,
+        nodes
+            .iter()
+            .filter(|node| node.info().is_some() && node.engine.is_none()),
+    );
+    image.ok_or_else(|| {
+        match down
+            .clone()
+            .find(|node| revision.image_nodes.contains(&node.address))
+            .or_else(|| down.next())
+        {
+            Some(node) => node.unreachable(&format!("the image {name} of this revision can be")),
+            None => Error::not_found(format!(
+                "no node has the image {name} of this revision any more"
+            ))
+            .with_hint("build or pull that version, and deploy it"),
+        }
+    })
+}
+
+/// Returns the image of a revision under a name by which all nodes can get it: its own if that still means it, and else a new tag.
+pub(crate) async fn provide(
+    services: &Services,
+    revision: &StoredRevision,
+) -> Result<(String, ClusterImage)> {
+    let catalog = &services.images;
+    let is_usable =
+        |image: &ClusterImage| image.latest.id == revision.image_id && image.is_portable();
+    if let Some(image) = resolve(catalog, &revision.image).await?.filter(is_usable) {
+        return Ok((revision.image.clone(), image));
+    }
+    let (image, tag) = (
+        find(services, revision).await?,
+        format!("{TAG_PREFIX}{}", revision.id),
+    );
+    let tagging = catalog.tags.new_tagging(&revision.image_id);
+    for copy in &image.copies {
+        tagging
+            .set_on(&copy.engine, &tag, &copy.local.local_id)
+            .await?;
+    }
+    let image = crate::images::require(catalog, &tag).await?;
+    Ok((tag, image))
+}

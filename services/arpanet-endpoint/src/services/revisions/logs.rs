@@ -1,0 +1,152 @@
+//! Keeps the end of the log of each container that a deploy removes, for `arpanet2 logs --previous` and `--failed`.
+//!
+//! The id of a file begins with a hash of its service and its revision, so no file must be read to select it.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use arpanet_core::deployment::{LogLine, PastVersion};
+use arpanet_core::runtime::LogOptions;
+use serde::{Deserialize, Serialize};
+
+use crate::error::Result;
+use crate::model::split_temporary_of;
+use crate::model::{AnyContainer, ContainerSummary, DesiredStates, Place, ServiceId, stable_hash};
+use crate::services::Services;
+use crate::transport::store::{self, Stored};
+use crate::transport::{Site, peer_requests};
+
+/// Stands for the revision of all failed containers, so that each failure replaces the log of the one before.
+pub(crate) const FAILED: &str = "failed";
+/// A logging driver can be slow, and the removal waits for it.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for which the log of a failed version stays if its service does not exist, as after its first deploy.
+const ORPHAN_TIME: Duration = Duration::from_secs(24 * 60 * 60);
+const PREFIX_DIGITS: usize = 14;
+
+peer_requests! {
+    /// Returns the logs that the node has of a `revision` of a service, which can be [`FAILED`].
+    GET "services/logs" since DESIRED_STATE: ReadPastLogs(service: String, revision: String) -> Vec<PastLog>;
+}
+
+/// The end of the log of one container.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PastLog {
+    pub(crate) replica: String,
+    pub(crate) revision: String,
+    /// See [`AnyContainer::placed_at`].
+    pub(crate) placed_at: u64,
+    pub(crate) lines: Vec<LogLine>,
+}
+
+fn hash(text: &str) -> String {
+    format!("{:0PREFIX_DIGITS$x}", stable_hash(text))
+}
+
+fn prefix(service: &str, revision: &str) -> String {
+    hash(&format!("{service} {revision}"))
+}
+
+/// Saves the log of a container of this node if it has failed, or if its service has another revision. Returns whether it is such a container.
+pub(super) async fn save(
+    services: &Services,
+    known: &ContainerSummary,
+    service: &ServiceId,
+) -> bool {
+    let (nodes, revision) = (services.site.nodes(), known.revision());
+    let mut others = services.inventories.replicas_of(&nodes, service);
+    others.retain(|other| other.revision() != revision);
+    let is_failed = match known.place() {
+        Place::Failed => !known.generation().is_some_and(|own| own.order.is_move()),
+        // The undo of a failed `up` gives a successor its temporary name again.
+        _ => known.predecessor().is_some(),
+    };
+    if known.is_unstarted() || (others.is_empty() && !is_failed) {
+        return false;
+    }
+    let replica = split_temporary_of(&known.name, known.labels())
+        .map_or(known.replica(), |(_, replica)| replica);
+    let id = prefix(
+        &service.to_string(),
+        if is_failed { FAILED } else { &revision },
+    ) + &hash(replica);
+    let site = &services.site;
+    if let Ok(lines) = site
+        .local
+        .within(READ_TIMEOUT, read_end(site, &known.id, replica))
+        .await
+    {
+        let log = PastLog {
+            replica: replica.to_owned(),
+            revision,
+            placed_at: known.placed_at(),
+            lines,
+        };
+        let _ = store::write(site, Stored::Log, &id, &log).await;
+    }
+    true
+}
+
+async fn read_end(site: &Site, id: &str, replica: &str) -> Result<Vec<LogLine>> {
+    let (mut lines, mut bytes) = (VecDeque::new(), 0);
+    let mut output = site
+        .local
+        .logs(id, &LogOptions::all().tail(PastVersion::MAX_LOG_LINES))
+        .await?;
+    while let Some(entry) = output.next().await? {
+        bytes += entry.text.len();
+        lines.push_back(LogLine::new(
+            replica.to_owned(),
+            site.local.node,
+            entry.stream,
+            entry.text,
+        ));
+        while bytes > PastVersion::MAX_LOG_BYTES
+            && let Some(first) = lines.pop_front()
+        {
+            bytes -= first.text.len();
+        }
+    }
+    Ok(lines.into())
+}
+
+/// Handles [`ReadPastLogs`].
+pub(crate) async fn read(
+    site: &Site,
+    ReadPastLogs { service, revision }: ReadPastLogs,
+) -> Vec<PastLog> {
+    let (start, mut logs) = (prefix(&service, &revision), Vec::new());
+    for id in store::list(site, Stored::Log, None)
+        .await
+        .iter()
+        .filter(|id| id.starts_with(&start))
+    {
+        logs.extend(store::read(site, Stored::Log, id).await.ok().flatten());
+    }
+    logs
+}
+
+/// Removes the logs of the revisions that have left their history, and those of removed services.
+pub(crate) async fn sweep(site: &Site, states: &DesiredStates) {
+    let old = BTreeSet::from_iter(store::list(site, Stored::Log, Some(ORPHAN_TIME)).await);
+    let (mut kept, mut orphans) = (BTreeSet::new(), BTreeSet::new());
+    for (name, state) in states {
+        kept.extend(
+            state
+                .history()
+                .iter()
+                .map(|revision| prefix(name, &revision.id)),
+        );
+        if state.exists() {
+            &mut kept
+        } else {
+            &mut orphans
+        }
+        .insert(prefix(name, FAILED));
+    }
+    let is_needed = |id: &str| {
+        let start = id.get(..PREFIX_DIGITS).unwrap_or_default();
+        kept.contains(start) || (orphans.contains(start) && !old.contains(id))
+    };
+    store::sweep(site, Stored::Log, is_needed).await;
+}

@@ -1,0 +1,45 @@
+//! Keeps what a rollback or a repair needs of each revision in a [desired state](crate::model::DesiredState).
+//!
+//! The [`recorder`] reads the revisions of Compose from their containers. A few nodes keep the [`Template`] and the [`images`] of each
+//! revision; [`custody`] selects them. The node of each removed container keeps the end of its [log](logs).
+
+pub(crate) mod custody;
+pub(crate) mod images;
+pub(crate) mod logs;
+pub(crate) mod recorder;
+mod template;
+
+use std::sync::Arc;
+
+pub(crate) use self::template::Template;
+use super::Services;
+use crate::model::{AnyContainer, ContainerSummary};
+
+/// Saves the log and the image of a container of this node, if another revision replaces it. A failure must not prevent its removal.
+pub(crate) async fn before_removal(services: &Arc<Services>, reference: &str) {
+    if let Some(known) = find_replaced(services, reference).await {
+        images::keep_replaced(services, &known).await;
+    }
+}
+
+/// Same as [`before_removal`], for a container that stays for some time. Its service is down, so this does not wait for a keeper.
+pub(super) async fn before_setting_aside(services: &Arc<Services>, id: &str) {
+    if let Some(known) = find_replaced(services, id).await {
+        let shared = Arc::clone(services);
+        services
+            .site
+            .spawn(async move { images::keep_replaced(&shared, &known).await });
+    }
+}
+
+/// Returns a container after saving its log, unless it is removed without a successor of another revision.
+async fn find_replaced(services: &Services, reference: &str) -> Option<ContainerSummary> {
+    let inventory = services.site.inventory();
+    let known = inventory
+        .containers
+        .values()
+        .find(|known| known.id == reference || known.name == reference)?;
+    logs::save(services, known, &known.managed_service()?)
+        .await
+        .then(|| known.clone())
+}

@@ -1,0 +1,248 @@
+//! Adds the results of Compose's commands to the desired states, and derives the states of containers from earlier releases.
+//!
+//! The node of the latest container does that, because only it has the template.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_core::application::ServingState;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::{Template, custody};
+use crate::decisions::recording::Unrecorded;
+use crate::docker::labels;
+use crate::error::Result;
+use crate::files::copies::CopiedFiles;
+use crate::images::tags::normalize;
+use crate::model::{
+    AnyContainer, Caller, ContainerSummary, DesiredState, Place, RunState, ServiceId,
+    StoredRevision, by_service, name_pattern,
+};
+use crate::services::Services;
+use crate::services::reconciler::{Duty, Wake};
+use crate::transport::store;
+use crate::transport::{Engine, Nodes, peer_requests};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+peer_requests! {
+    /// Makes the node record a service now, without waiting for the end of the command that has changed it.
+    POST "services/record" since DESIRED_STATE: RecordService(service: String) -> ();
+}
+
+/// Returns the node that will add something to the desired state of a settled service.
+pub(crate) fn find_recorder(services: &Services, service: &ServiceId) -> Option<Engine> {
+    let (inventories, nodes) = (&services.inventories, services.site.nodes());
+    let unrecorded = find_unrecorded(services, &nodes, service)
+        .filter(|own| own.is_settled && inventories.has_desired_states())?;
+    nodes.container(&unrecorded.latest()?.id)?.0.engine.clone()
+}
+
+fn find_unrecorded<'a>(
+    services: &Services,
+    nodes: &'a Nodes,
+    service: &ServiceId,
+) -> Option<Unrecorded<'a>> {
+    Unrecorded::find(
+        &services.inventories.desired(service),
+        &services.inventories.replicas_of(nodes, service),
+    )
+}
+
+/// Makes sure that the history has the revision that runs, before a command replaces it. A failure only leaves a gap in the history.
+pub(crate) async fn catch_up(services: &Services, service: &ServiceId) {
+    if let Some(engine) = find_recorder(services, service) {
+        let _ = engine.ask(RecordService::with(service.to_string())).await;
+    }
+}
+
+/// Handles [`RecordService`].
+pub(crate) async fn record(services: &Services, service: &ServiceId) -> Result<()> {
+    let (site, inventories, nodes) = (&services.site, &services.inventories, services.site.nodes());
+    let Some(unrecorded) = find_unrecorded(services, &nodes, service) else {
+        return Ok(());
+    };
+    let mut revision = None;
+    if let Some(source) = unrecorded.source {
+        let hosts = inventories
+            .replicas_of(&nodes, service)
+            .into_iter()
+            .filter_map(|known| nodes.container(&known.id));
+        let image_nodes = custody::first_image_nodes(hosts.map(|(node, _)| node.address));
+        match capture(services, service, source).await {
+            Ok(captured) => {
+                revision = Some((
+                    source,
+                    StoredRevision {
+                        image_nodes,
+                        ..captured
+                    },
+                ))
+            }
+            // The uploads exceed their limit. The service then has replicas, and no revision to return to.
+            Err(error) if error.is_conflict() && !unrecorded.adopted.is_empty() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let change = |desired: &mut DesiredState| {
+        // A client can have changed the service meanwhile.
+        let nodes = site.nodes();
+        let Some(current) = Unrecorded::find(desired, &inventories.replicas_of(&nodes, service))
+        else {
+            return;
+        };
+        for known in &current.adopted {
+            desired.adopt(
+                *known,
+                if known.is_stopped_by_command() {
+                    RunState::Stopped(0)
+                } else {
+                    RunState::Running
+                },
+            );
+        }
+        if let Some((source, revision)) = revision
+            .clone()
+            .filter(|(source, _)| current.source.is_some_and(|own| own.id == source.id))
+        {
+            let pattern = name_pattern(source.replica(), source.number());
+            desired.assign_manager(source.labels().is_applied(), &pattern);
+            desired.versions.name_pattern = pattern;
+            desired.push_revision(revision);
+        }
+        if desired.versions.is_suspended {
+            desired.change_versions(|versions| versions.is_suspended = false);
+        }
+    };
+    inventories.change_desired(service, change).await?;
+    custody::notify(services, service).await;
+    Ok(())
+}
+
+/// Stores the template of a container of this node, and describes its revision.
+async fn capture(
+    services: &Services,
+    service: &ServiceId,
+    source: &ContainerSummary,
+) -> Result<StoredRevision> {
+    let (site, inspected) = (
+        &services.site,
+        services.site.local.inspect(&source.id).await?,
+    );
+    let template = Template::of_container(site, &inspected).await?;
+    custody::store_template(site, service, &template).await?;
+    let (image, local) = (template.settings.image().to_owned(), site.local.node);
+    let copies = inspected.labels().decode::<CopiedFiles>(labels::FILES);
+    Ok(StoredRevision {
+        id: source.revision(),
+        number: 0,
+        template: store::digest(&json!(template)),
+        generation: source.placed_at(),
+        image_id: services
+            .images
+            .tags
+            .snapshot()
+            .identity(&normalize(&image), inspected.image_id())
+            .id,
+        image,
+        deployed_at: source.created.try_into().unwrap_or_default(),
+        node: Caller::of(source.labels()).map_or(local, |caller| caller.node),
+        has_data: source.data.is_some(),
+        creator: template
+            .needs_entry_node()
+            .then(|| copies.map_or(local, |files| files.source)),
+        image_nodes: Vec::new(),
+    })
+}
+
+/// Returns the run state of a container that has completed by itself, or runs again after that.
+fn own_run_state(desired: &DesiredState, known: &ContainerSummary) -> Option<RunState> {
+    let has_completed = known.state() == ServingState::Stopped && !known.is_stopped_by_command();
+    match desired
+        .run_state(known.number())
+        .filter(|_| known.place() == Place::Current)?
+    {
+        RunState::Running if has_completed && known.predecessor().is_none() => {
+            Some(RunState::Completed)
+        }
+        RunState::Completed if known.is_running => Some(RunState::Running),
+        _ => None,
+    }
+}
+
+/// Records the services of this node's containers.
+#[derive(Debug, Default)]
+pub(crate) struct Recorder;
+
+impl Duty for Recorder {
+    async fn pass(&mut self, services: &Arc<Services>) -> Wake {
+        sleep(POLL_INTERVAL).await;
+        let (inventories, inventory, mut pause) = (
+            &services.inventories,
+            services.site.inventory(),
+            None::<Duration>,
+        );
+        for containers in by_service(inventory.containers.values())
+            .values()
+            .filter(|_| inventories.has_desired_states())
+        {
+            let (service, desired) = (
+                containers[0].unit(),
+                inventories.desired(&containers[0].unit()),
+            );
+            for known in containers {
+                if let Some(state) = own_run_state(&desired, known) {
+                    inventories.note_run_state(*known, state).await;
+                }
+            }
+            // The containers of this node suffice to see that nothing is due, which is the usual case.
+            if Unrecorded::find(&desired, containers).is_some() {
+                let next = match record_if_due(services, &service).await {
+                    Ok(is_waiting) => is_waiting.then_some(POLL_INTERVAL),
+                    Err(error) => {
+                        tracing::debug!(fault = ?error.fault, %service, "could not record the revision of a service");
+                        Some(RETRY_INTERVAL)
+                    }
+                };
+                pause = pause.into_iter().chain(next).min();
+            }
+        }
+        Wake::AtMajorChange(pause)
+    }
+}
+
+/// Returns whether this node must look again soon.
+async fn record_if_due(services: &Services, service: &ServiceId) -> Result<bool> {
+    let (site, nodes) = (&services.site, services.site.nodes());
+    let Some(unrecorded) = find_unrecorded(services, &nodes, service) else {
+        // The replicas on other nodes can still get the same revision.
+        return Ok(services
+            .inventories
+            .replicas_of(&nodes, service)
+            .iter()
+            .any(|known| known.place() != Place::Current));
+    };
+    let Some(latest) = unrecorded
+        .latest()
+        .filter(|known| site.inventory().containers.contains_key(&known.id))
+    else {
+        return Ok(!unrecorded.is_settled);
+    };
+    let desired = services.inventories.desired(service);
+    let is_new = !desired.versions.is_suspended
+        && desired
+            .current()
+            .is_none_or(|current| latest.placed_at() > current.generation);
+    // A command that fails later brings the earlier containers back. Older containers count only if no newer state can be on its way.
+    let is_due = unrecorded.is_settled
+        && match Caller::of(latest.labels()).filter(|_| is_new && !latest.labels().is_applied()) {
+            Some(caller) => site.has_ended(&caller).await,
+            None => services.inventories.are_current(),
+        };
+    if is_due {
+        record(services, service).await?;
+    }
+    Ok(!is_due)
+}

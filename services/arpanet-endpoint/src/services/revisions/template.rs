@@ -1,0 +1,105 @@
+//! The request and the files from which each replica of a revision is created.
+
+use arpanet_core::deployment::ServiceSpec;
+use arpanet_core::label;
+use serde::{Deserialize, Serialize};
+
+use crate::docker::{ApiVersion, Container, Json, Settings, labels};
+use crate::error::Result;
+use crate::files::uploads::{self, Upload};
+use crate::model::{AnyContainer, Dependencies, OriginalRequest, Pull};
+use crate::services::{builder, recipe};
+use crate::transport::Site;
+use crate::transport::store::{self, Stored};
+
+/// A replica as its client has requested it, before any placement. It has secrets, so it never enters a record.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Template {
+    pub(crate) settings: Settings,
+    /// The version of Docker's API in which the settings were requested.
+    pub(crate) version: Option<ApiVersion>,
+    pub(crate) uploads: Vec<Upload>,
+    /// The name of the replica from which it was read. Compose makes that name an alias.
+    pub(crate) source_name: String,
+    /// Whether a `post_start` hook has run in that replica.
+    pub(crate) has_hook: bool,
+    /// `None` unless an `apply` of version 0.1.5 or later has stored it.
+    pub(crate) spec: Option<ServiceSpec>,
+}
+
+impl Template {
+    /// Reads the template of an inspected container of this node.
+    pub(super) async fn of_container(site: &Site, inspected: &Container) -> Result<Self> {
+        let request = builder::stored_request(site, inspected).await;
+        let (mut settings, original) = (
+            recipe::requested_settings(inspected, request.as_ref()),
+            OriginalRequest::of(inspected.labels()),
+        );
+        settings.replace_sources(|mount| original.source(&mount.target).cloned());
+        if let Some(name) = &original.image {
+            settings.set_image(name);
+        }
+        if !original.ports.is_null() {
+            *settings
+                .json
+                .field_mut("HostConfig")
+                .field_mut("PortBindings") = original.ports;
+        }
+        for mount in settings
+            .mounts()
+            .iter()
+            .filter(|mount| mount.is_anonymous() && !mount.source.is_empty())
+        {
+            settings.renew_volume(&mount.source);
+        }
+        let mut ids = inspected
+            .labels()
+            .get(labels::FORMER_IDS)
+            .split(',')
+            .chain([inspected.id()]);
+        if ids.any(|id| id.get(..12) == Some(settings.host_name())) {
+            settings.set_host_name("");
+        }
+        for prefix in [label::PLACEMENT, label::PUBLISHED, label::FORMER_ADDRESSES] {
+            settings.remove_labels(prefix);
+        }
+        Ok(Self {
+            settings,
+            version: request.and_then(|request| request.version),
+            uploads: uploads::of_container(site, inspected).await?,
+            source_name: inspected.replica().to_owned(),
+            has_hook: store::contains(site, Stored::Hook, inspected.id()).await?,
+            spec: None,
+        })
+    }
+
+    /// Returns the settings of the replica with this number and name.
+    pub(crate) fn replica(&self, number: u32, name: &str) -> Settings {
+        let (mut settings, mut endpoints) = (self.settings.clone(), self.settings.endpoints());
+        let aliases = endpoints
+            .values_mut()
+            .filter_map(|endpoint| endpoint.get_mut("Aliases")?.as_array_mut());
+        for alias in aliases
+            .flatten()
+            .filter(|alias| **alias == self.source_name)
+        {
+            *alias = name.into();
+        }
+        settings.set_endpoints(endpoints);
+        settings.set_label(labels::NUMBER, number);
+        settings
+    }
+
+    /// Whether it means files or programs of its client's host. A writable path is found without that host.
+    pub(crate) fn needs_entry_node(&self) -> bool {
+        let reads_path = self
+            .settings
+            .mounts()
+            .iter()
+            .any(|mount| mount.is_host_path() && !mount.is_writable);
+        reads_path
+            || Dependencies::of(&self.settings)
+                .feature_with(Pull::NeedsEntry)
+                .is_some()
+    }
+}

@@ -18,6 +18,7 @@ mod first_release;
 mod fixed_addresses;
 mod host_resources;
 mod image;
+mod inspected_spec;
 mod inventory;
 mod label_store;
 mod lenient_json;

@@ -21,6 +21,7 @@ use crate::error::{BACKEND, backend_error};
 use crate::first_release;
 use crate::host_resources;
 use crate::image::ImageDefaults;
+use crate::inspected_spec;
 use crate::label_store::LabelChanges;
 use crate::timestamp;
 
@@ -200,12 +201,7 @@ pub(crate) fn from_inspection(
             (spec, true)
         }
         None => {
-            let mut spec = ContainerSpec::default();
-            spec.name = Some(name.clone());
-            spec.image = config.image;
-            spec.command = config.cmd.unwrap_or_default();
-            spec.user = config.user.filter(|user| !user.is_empty());
-            spec.workdir = config.working_dir.filter(|directory| !directory.is_empty());
+            let mut spec = inspected_spec::read(inspected).named(name.clone());
             spec.labels = apply_label_changes(&labels, changes);
             let label_config = label::parse(&spec.labels, weave_cidr.as_deref());
             let has_settings = !label_config.is_empty() || !problems.is_empty();
@@ -235,10 +231,6 @@ pub(crate) fn from_inspection(
         .map(|pid| NetNamespace::Path(PathBuf::from(format!("/proc/{pid}/ns/net"))));
     let created = inspected.created.map(SystemTime::from);
     let id = inspected.id.clone().unwrap_or_default();
-    let stop_timeout = config
-        .stop_timeout
-        .and_then(|seconds| u64::try_from(seconds).ok());
-    let stop_timeout = stop_timeout.map(Duration::from_secs);
     Ok(InspectedContainer {
         container: Container::new(name, id, spec, created.unwrap_or(SystemTime::UNIX_EPOCH))
             .state(container_state)
@@ -257,7 +249,7 @@ pub(crate) fn from_inspection(
         has_no_logs: logging == Some("none"),
         is_restarting,
         exit_code,
-        stop_timeout,
+        stop_timeout: inspected_spec::stop_timeout(inspected),
         started_at,
     })
 }

@@ -2,6 +2,7 @@ use arpanet_testkit::state_fixtures;
 
 use super::*;
 use bollard::models::{ContainerConfig, ContainerState as State};
+use serde_json::json;
 
 fn spec() -> ContainerSpec {
     let mut spec = ContainerSpec::image("busybox:1")
@@ -87,6 +88,65 @@ fn reads_back_the_original_spec() {
     assert_eq!(inspected.container.spec, spec());
     assert_eq!(inspected.container.state, ContainerState::Created);
     assert!(inspected.is_managed);
+}
+
+/// Returns the spec of a container that another client has created, as JSON.
+fn foreign_spec(mut inspection: serde_json::Value) -> serde_json::Value {
+    inspection["Name"] = "/db".into();
+    let inspected = read(&serde_json::from_value(inspection).unwrap());
+    assert!(!inspected.is_managed && inspected.original_spec.is_none());
+    json!(inspected.container.spec)
+}
+
+#[test]
+fn reports_the_settings_of_a_container_of_another_client() {
+    let spec = foreign_spec(json!({
+        "Config": {"Env": ["TOKEN=secret=1"], "StopTimeout": 30},
+        "HostConfig": {
+            "Memory": 64 << 20,
+            "NanoCpus": 500_000_000,
+            "RestartPolicy": {"Name": "unless-stopped"},
+            "Dns": ["192.0.2.53", "fd00::53"],
+            "DnsSearch": ["shop.test"],
+            "PortBindings": {
+                "80/tcp": [{"HostIp": "", "HostPort": "8080"}, {"HostIp": "::1", "HostPort": "81"}],
+                "53/udp": [{"HostIp": "127.0.0.1", "HostPort": "5353"}, {"HostPort": ""}],
+            },
+        },
+        "Mounts": [
+            {"Type": "bind", "Source": "/etc/ssl", "Destination": "/ssl", "RW": false},
+            {"Type": "tmpfs", "Source": "", "Destination": "/tmp", "RW": true},
+            {"Type": "volume", "Name": "data", "Source": "/var/lib/docker/volumes/data/_data", "Destination": "/data", "RW": true},
+        ],
+    }));
+    let expected = json!({
+        "env": {"TOKEN": ""},
+        "stop_grace": {"secs": 30, "nanos": 0},
+        "memory_bytes": 64 << 20,
+        "millicpus": 500,
+        "restart": "always",
+        "dns": ["192.0.2.53"],
+        "dns_search": ["shop.test"],
+        "ports": ["8080:80", "127.0.0.1:5353:53/udp", "[::1]:81:80"],
+        "mounts": ["data:/data", "/etc/ssl:/ssl:ro"],
+    });
+    for (field, value) in expected.as_object().unwrap() {
+        assert_eq!(spec[field], *value, "{field}");
+    }
+}
+
+#[test]
+fn reports_a_cpu_quota_and_no_limit_for_zero() {
+    for (quota, period, millicpus) in [
+        (25_000, 0, Some(250)),
+        (25_000, 50_000, Some(500)),
+        (-1, 0, None),
+    ] {
+        let limits = json!({"Memory": 0, "NanoCpus": 0, "CpuQuota": quota, "CpuPeriod": period});
+        let spec = foreign_spec(json!({"HostConfig": limits}));
+        assert_eq!(spec["millicpus"].as_u64(), millicpus);
+        assert!(spec["memory_bytes"].is_null());
+    }
 }
 
 #[test]
@@ -360,7 +420,7 @@ fn state_formats_of_labels_open_whole() {
 fn state_formats_of_mounts_ports_and_limits_open_whole() {
     for file in state_fixtures::find("limited-labels.json") {
         let container = with_stored_labels(&file, "limited");
-        let spec = serde_json::json!(read(&container).container.spec);
+        let spec = json!(read(&container).container.spec);
         let label = &container.config.unwrap().labels.unwrap()[SPEC_LABEL];
         let stored: serde_json::Value = serde_json::from_str(label).unwrap();
         assert!(stored["spec"]["mounts"].is_array());
@@ -380,7 +440,7 @@ fn state_formats_of_a_sidecar_open_whole() {
         let stored: serde_json::Value =
             serde_json::from_str(&label(&file, "arpanet.sidecar")).unwrap();
         let current: crate::SidecarConfig = serde_json::from_value(stored.clone()).unwrap();
-        assert_eq!(serde_json::json!(current), stored);
+        assert_eq!(json!(current), stored);
         if file.starts_with(state_fixtures::release(state_fixtures::SECOND_RELEASE)) {
             assert_eq!(old, Some(current));
         }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, LogLine, Operation,
-    ServiceRemoval, VolumeStatus,
+    PastVersion, Revision, RollbackRequest, ServiceRemoval, ServiceSpec, VolumeStatus,
 };
 use arpanet_core::runtime::LogOptions;
 use arpanet_core::{Error, ErrorKind, Result};
@@ -59,6 +59,26 @@ impl Deployments for NodeDeployments {
         options: LogOptions,
     ) -> Result<BoxStream<'static, Result<LogLine>>> {
         self.current().await?.logs(name, options).await
+    }
+
+    async fn spec(&self, name: &str, with_secrets: bool) -> Result<ServiceSpec> {
+        self.current().await?.spec(name, with_secrets).await
+    }
+
+    async fn history(&self, name: &str) -> Result<Vec<Revision>> {
+        self.current().await?.history(name).await
+    }
+
+    async fn rollback(
+        &self,
+        name: &str,
+        request: &RollbackRequest,
+    ) -> Result<Operation<ApplyEvent, Applied>> {
+        self.current().await?.rollback(name, request).await
+    }
+
+    async fn past_logs(&self, name: &str, version: PastVersion) -> Result<Vec<LogLine>> {
+        self.current().await?.past_logs(name, version).await
     }
 
     async fn run(&self, request: &CommandRequest) -> Result<Operation<LogLine, i32>> {

@@ -24,7 +24,7 @@ pub use self::cluster_wide::{
     UnreachableNode,
 };
 pub use self::ingress::ListedIngress;
-pub use self::operations::{OperationLine, RemovalQuery};
+pub use self::operations::{OperationLine, RemovalQuery, SpecQuery};
 pub use self::status_details::StatusDetails;
 use crate::error_report::ErrorReport;
 

@@ -1,14 +1,16 @@
 //! The service API.
 
-use arpanet_client::{LogQuery, OperationLine, RemovalQuery};
+use arpanet_client::{LogQuery, OperationLine, RemovalQuery, SpecQuery};
 use arpanet_core::deployment::{
-    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, LogLine, Operation,
-    ServiceRemoval, Update, VolumeStatus,
+    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, LogLine, Operation, PastVersion,
+    Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update, VolumeStatus,
 };
 use arpanet_core::{Error, ErrorKind};
 use axum::Json;
 use axum::extract::{FromRequest, Path, Query, Request, State};
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
 use futures_util::stream;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -33,19 +35,18 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for WithSpec<T> {
         };
         let mistake = std::error::Error::source(&rejection)
             .map_or_else(|| rejection.body_text(), ToString::to_string);
-        let (message, hint) = match rejection.status() {
-            StatusCode::PAYLOAD_TOO_LARGE => (
-                "the spec exceeds the limit of 1 MiB".to_owned(),
-                "put large files into the image",
-            ),
-            _ => (
-                format!("the request is invalid: {}", Error::sanitize(&mistake)),
+        let error = match rejection.status() {
+            StatusCode::PAYLOAD_TOO_LARGE => Error::new(
+                ErrorKind::InvalidInput,
+                "the spec exceeds the limit of 1 MiB",
+            )
+            .with_hint("put large files into the image"),
+            _ => invalid_request(
+                &mistake,
                 r#"/v1/openapi.json has all fields; a duration is {"secs": 30, "nanos": 0}, and a probe is "http:/health", "tcp:5432" or "cmd:COMMAND""#,
             ),
         };
-        Err(Error::new(ErrorKind::InvalidInput, message)
-            .with_hint(hint)
-            .into())
+        Err(error.into())
     }
 }
 
@@ -53,6 +54,37 @@ impl<T: JsonSchema> Input for WithSpec<T> {
     fn describe(description: &mut Description<'_>) {
         <Json<T> as Input>::describe(description);
     }
+}
+
+/// The body of a rollback. An empty body requests the previous revision.
+pub(crate) struct RollbackBody(RollbackRequest);
+
+impl<S: Send + Sync> FromRequest<S> for RollbackBody {
+    type Rejection = Response;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
+        let body = Bytes::from_request(request, state).await;
+        let body = body.map_err(IntoResponse::into_response)?;
+        if body.is_empty() {
+            return Ok(Self(RollbackRequest::previous()));
+        }
+        serde_json::from_slice(&body).map(Self).map_err(|mistake| {
+            let hint = r#"send no body, or one such as {"to": 2, "confirm_data": true}"#;
+            ApiError::from(invalid_request(&mistake.to_string(), hint)).into_response()
+        })
+    }
+}
+
+impl Input for RollbackBody {
+    fn describe(description: &mut Description<'_>) {
+        <Json<RollbackRequest> as Input>::describe(description);
+        description.operation["requestBody"]["required"] = false.into();
+    }
+}
+
+fn invalid_request(mistake: &str, hint: &str) -> Error {
+    let message = format!("the request is invalid: {}", Error::sanitize(mistake));
+    Error::new(ErrorKind::InvalidInput, message).with_hint(hint)
 }
 
 /// The project and the service.
@@ -101,6 +133,41 @@ pub(crate) async fn logs(
         .logs(&name(path), log_options(&query))
         .await?;
     Ok(JsonLines::until_error(lines))
+}
+
+pub(crate) async fn past_logs(
+    State(node): State<NodeParts>,
+    Path((project, service, version)): Path<(String, String, PastVersion)>,
+) -> Result<JsonLines<LogLine>, ApiError> {
+    let name = name(Path((project, service)));
+    let lines = node.deployments().past_logs(&name, version).await?;
+    Ok(JsonLines::new(stream::iter(lines)))
+}
+
+pub(crate) async fn spec(
+    State(node): State<NodeParts>,
+    path: ServicePath,
+    Query(query): Query<SpecQuery>,
+) -> ApiResult<ServiceSpec> {
+    Ok(Json(
+        node.deployments().spec(&name(path), query.secrets).await?,
+    ))
+}
+
+pub(crate) async fn history(
+    State(node): State<NodeParts>,
+    path: ServicePath,
+) -> ApiResult<Vec<Revision>> {
+    Ok(Json(node.deployments().history(&name(path)).await?))
+}
+
+pub(crate) async fn rollback(
+    State(node): State<NodeParts>,
+    path: ServicePath,
+    RollbackBody(request): RollbackBody,
+) -> Result<JsonLines<OperationLine<ApplyEvent, Applied>>, ApiError> {
+    let operation = node.deployments().rollback(&name(path), &request).await?;
+    Ok(stream_lines(operation))
 }
 
 pub(crate) async fn remove(

@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use arpanet_client::HideableSubnet;
 use arpanet_core::ContainerName;
+use arpanet_core::deployment::PastVersion;
 use arpanet_core::roster::NodeRef;
 use axum::extract::{Path, Query, State};
 use axum::{Extension, Json};
@@ -40,6 +41,7 @@ impl Description<'_> {
             let schema = match name {
                 "node" => self.schemas.subschema_for::<NodeRef>(),
                 "subnet" => self.schemas.subschema_for::<HideableSubnet>(),
+                "version" => self.schemas.subschema_for::<PastVersion>(),
                 "ip" => self.schemas.subschema_for::<Ipv4Addr>(),
                 _ if path.contains("/containers/") => self.schemas.subschema_for::<ContainerName>(),
                 _ => schemars::json_schema!({ "type": "string", "minLength": 1 }),

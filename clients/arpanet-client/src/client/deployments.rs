@@ -5,24 +5,26 @@ use std::time::SystemTime;
 
 use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, LogLine, Operation,
-    ServiceRemoval, ServiceSpec, Update, VolumeStatus,
+    PastVersion, Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update, VolumeStatus,
 };
 use arpanet_core::runtime::LogOptions;
 use arpanet_core::{Error, ErrorKind, Result};
 use async_trait::async_trait;
-use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
 use reqwest::{Method, RequestBuilder, Response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{NodeClient, encode_segment, unreadable_response};
-use crate::{JsonLines, LogQuery, OperationLine, RemovalQuery};
+use crate::{JsonLines, LogQuery, OperationLine, RemovalQuery, SpecQuery};
 
 const PATH: &str = "/v1/deployments";
 
 impl NodeClient {
     /// Returns the service API. Its calls fail as [`Incompatible`](ErrorKind::Incompatible) if the agent has version 0.1.3 or older.
+    ///
+    /// `spec`, `history`, `rollback` and `past_logs` also fail that way with version 0.1.4.
     #[must_use]
     pub fn deployments(&self) -> Arc<dyn Deployments> {
         Arc::new(AgentDeployments(self.clone()))
@@ -42,14 +44,24 @@ fn path_of(name: &str) -> Result<String> {
 }
 
 impl AgentDeployments {
-    /// An earlier agent reports a missing route like a missing service. Only such an agent also lacks the list.
+    /// Creates a `GET` request for a path below that of a service.
+    fn get_below(&self, name: &str, path: &str) -> Result<RequestBuilder> {
+        let path = format!("{}/{path}", path_of(name)?);
+        Ok(self.0.request(Method::GET, &path))
+    }
+
+    /// An earlier agent reports a missing route like a missing service. Only an existing route rejects `OPTIONS` as a wrong method.
     async fn send(&self, request: RequestBuilder) -> Result<Response> {
+        let copy = request.try_clone().and_then(|copy| copy.build().ok());
+        let path = copy.as_ref().map(|copy| copy.url().path());
+        // The other routes are as old as the list.
+        let route = path.filter(|path| path.starts_with(PATH)).unwrap_or(PATH);
+        let probe = self.0.request(Method::OPTIONS, route);
         let is_missing = |result: &Result<Response>| {
             (result.as_ref()).is_err_and(|error| error.kind() == ErrorKind::NotFound)
         };
         let result = self.0.send(request).await;
-        if is_missing(&result) && is_missing(&self.0.send(self.0.request(Method::GET, PATH)).await)
-        {
+        if is_missing(&result) && is_missing(&self.0.send(probe).await) {
             let message = "the agent of this host has an earlier version of arpanet2";
             let error = Error::new(ErrorKind::Incompatible, message);
             return Err(error.with_hint("run arpanet2 upgrade on all hosts"));
@@ -109,10 +121,33 @@ impl Deployments for AgentDeployments {
             follow: options.follow,
             since: age.map(|age| age.as_secs() + 1),
         };
-        let request = self
-            .0
-            .request(Method::GET, &format!("{}/logs", path_of(name)?));
+        let request = self.get_below(name, "logs")?;
         Ok(JsonLines::new(self.send(request.query(&query)).await?).boxed())
+    }
+
+    async fn spec(&self, name: &str, secrets: bool) -> Result<ServiceSpec> {
+        let request = self.get_below(name, "spec")?;
+        self.json(request.query(&SpecQuery { secrets })).await
+    }
+
+    async fn history(&self, name: &str) -> Result<Vec<Revision>> {
+        self.json(self.get_below(name, "history")?).await
+    }
+
+    async fn rollback(
+        &self,
+        name: &str,
+        request: &RollbackRequest,
+    ) -> Result<Operation<ApplyEvent, Applied>> {
+        self.begin(&format!("{}/rollback", path_of(name)?), request)
+            .await
+    }
+
+    async fn past_logs(&self, name: &str, version: PastVersion) -> Result<Vec<LogLine>> {
+        let request = self.get_below(name, &format!("logs/{version}"))?;
+        JsonLines::new(self.send(request).await?)
+            .try_collect()
+            .await
     }
 
     async fn run(&self, request: &CommandRequest) -> Result<Operation<LogLine, i32>> {

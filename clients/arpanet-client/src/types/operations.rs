@@ -61,3 +61,14 @@ pub struct RemovalQuery {
     #[serde(default)]
     pub volumes: bool,
 }
+
+/// The options of a request for the spec of a service.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SpecQuery {
+    /// Whether the spec includes the values of its variables and the contents of its files. Otherwise they are empty.
+    #[serde(default)]
+    pub secrets: bool,
+}

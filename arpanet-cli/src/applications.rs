@@ -1,12 +1,12 @@
 //! Requests, selects and formats the services of Docker's containers.
 
 use arpanet_client::NodeClient;
-use arpanet_core::application::{ApplicationService, Applications};
-use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_core::application::{ApplicationService, Applications, Cause, ServiceContainer};
+use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use itertools::Itertools;
 
 use crate::error_output::usage_error;
-use crate::output::table;
+use crate::output::{or_dash, table};
 
 /// An agent of an earlier version knows no applications.
 pub(crate) async fn fetch(client: &NodeClient) -> Result<Applications> {
@@ -49,6 +49,11 @@ pub(crate) fn find<'a>(
     }
 }
 
+/// Returns the node of a container. A missing replica has none.
+pub(crate) fn node_of(container: &ServiceContainer) -> Option<NodeAddr> {
+    (container.cause != Some(Cause::Missing)).then_some(container.node)
+}
+
 /// Formats a table with a row for each service.
 pub(crate) fn render(services: &[&ApplicationService]) -> String {
     let rows = services.iter().map(|service| {
@@ -88,7 +93,7 @@ pub(crate) fn render_containers(services: &[ApplicationService]) -> String {
                 service.name.clone(),
                 format!("{}/{}", service.running, service.expected),
                 container.name.clone(),
-                container.node.to_string(),
+                or_dash(node_of(container)),
                 format!("{}{}", container.state, reason.unwrap_or_default()),
             ]
         })
@@ -97,4 +102,21 @@ pub(crate) fn render_containers(services: &[ApplicationService]) -> String {
         &["PROJECT/SERVICE", "RUNNING", "CONTAINER", "NODE", "STATE"],
         rows,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn a_missing_replica_has_no_node() {
+        let missing = json!({"node": "0.1", "name": "shop-web-1", "state": "lost", "reason": "is missing", "cause": "missing"});
+        let service =
+            json!({"name": "shop/web", "running": 0, "expected": 1, "containers": [missing]});
+        let table = super::render_containers(&[from_value(service).unwrap()]);
+        assert!(
+            table.ends_with("shop-web-1  -     lost (is missing)"),
+            "{table}"
+        );
+    }
 }

@@ -83,6 +83,17 @@ pub(crate) enum Command {
     Events(commands::events::EventsArgs),
     /// List the services
     Services(commands::services::ListArgs),
+    /// List the last three revisions of a service of Compose or of the service API
+    History {
+        /// The service, such as shop/web
+        #[arg(value_name = "PROJECT/SERVICE", value_parser = commands::history::parse_name)]
+        service: String,
+    },
+    /// Return services to their previous revision
+    ///
+    /// Deploys that revision again, for one service after another, and keeps the number of replicas. The revision gets a new number, so a
+    /// second rollback undoes the first. After an interrupted `docker compose up`, a service returns to the revision that ran before.
+    Rollback(commands::rollback::RollbackArgs),
     /// List, create and remove application networks
     Networks(commands::networks::NetworksArgs),
     /// List the ports that all nodes forward, with their services and instances

@@ -65,6 +65,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "exec -it web sh",
             "logs --follow --tail 10 web",
             "logs --follow --service web",
+            "logs --service shop/web --previous",
             "rm web db",
             "rm --node 0.2 web",
             "pull nginx:1",
@@ -80,6 +81,9 @@ const GROUPS: &[(&str, &[&str])] = &[
         &[
             "services",
             "services web",
+            "history shop/web",
+            "rollback shop/web shop/worker",
+            "rollback shop/db --to 2 --yes",
             "resolve web",
             "register db --ip 10.255.0.1 --port 5432",
             "deregister 0.1:db:10.255.0.1:5432",

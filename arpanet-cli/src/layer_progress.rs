@@ -70,8 +70,9 @@ fn format_line(progress: &PullProgress) -> String {
     }
 }
 
-fn short_id(layer: &str) -> &str {
-    let digits = layer.strip_prefix("sha256:").unwrap_or(layer);
+/// Shortens the id of a layer or an image.
+pub(crate) fn short_id(id: &str) -> &str {
+    let digits = id.strip_prefix("sha256:").unwrap_or(id);
     digits.get(..SHORT_ID_LENGTH).unwrap_or(digits)
 }
 

@@ -127,6 +127,8 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Events(args) => commands::events::run(context, &args).await,
         Command::Label(args) => commands::label::run(context, args).await,
         Command::Services(args) => commands::services::list(context, &args).await,
+        Command::History { service } => commands::history::run(context, &service).await,
+        Command::Rollback(args) => commands::rollback::run(context, &args).await,
         Command::Networks(args) => commands::networks::run(context, args).await,
         Command::Ingress => commands::ingress::run(context).await,
         Command::Resolve { name } => commands::services::resolve(context, &name).await,

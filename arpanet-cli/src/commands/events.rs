@@ -8,6 +8,7 @@ use arpanet_core::{Error, ErrorKind, Result};
 use clap::Args;
 
 use super::{containers, label};
+use crate::applications;
 use crate::context::CommandContext;
 use crate::output::{printable, write_bytes};
 
@@ -115,7 +116,10 @@ fn describe(change: &StateChange) -> String {
                 .containers
                 .iter()
                 .filter(|it| it.state.is_failure() || it.state == ServingState::Hidden);
-            let failed = failed.map(|it| format!("; {} on {} is {}", it.name, it.node, it.state));
+            let failed = failed.map(|it| match applications::node_of(it) {
+                Some(node) => format!("; {} on {node} is {}", it.name, it.state),
+                None => format!("; {} is missing", it.name),
+            });
             let failed = failed.chain(service.deploy.map(|it| format!("; {it}")));
             let state = format!(
                 "{} of {} running{}",

@@ -1,9 +1,11 @@
 //! `arpanet2 logs NAME`
 
+mod past;
 mod service;
 
 use arpanet_client::stdio_frames::{self, StdioFrameKind};
 use arpanet_client::{LogQuery, NodeClient};
+use arpanet_core::deployment::PastVersion;
 use arpanet_core::roster::NodeRef;
 use arpanet_core::{ContainerName, Result, ServiceName};
 use clap::Args;
@@ -29,6 +31,12 @@ pub(crate) struct LogsArgs {
     /// Print the output of all containers of a service instead, such as web or shop/web. Each line starts with its node and container
     #[arg(long, conflicts_with = "name", value_parser = parse_service)]
     service: Option<String>,
+    #[arg(long, help = past::help("the revision before the current one"))]
+    #[arg(requires = "service", conflicts_with_all = ["name", "follow", "since", "failed"])]
+    previous: bool,
+    #[arg(long, help = past::help("the last version that has failed in its deploy"))]
+    #[arg(requires = "service", conflicts_with_all = ["name", "follow", "since"])]
+    failed: bool,
     /// The container
     #[arg(required_unless_present = "service")]
     name: Option<ContainerName>,
@@ -61,7 +69,13 @@ pub(crate) async fn run(context: &CommandContext, args: &LogsArgs) -> Result<()>
                 Some(node) => Some(node_lookup::resolve(context, node).await?),
                 None => None,
             };
-            service::run(context.client()?, service, node, query).await
+            let client = context.client()?;
+            let version = match (args.previous, args.failed) {
+                (true, _) => PastVersion::Previous,
+                (_, true) => PastVersion::Failed,
+                _ => return service::run(client, service, node, query).await,
+            };
+            past::run(&client, service, version, node, args.tail).await
         }
         (None, None) => unreachable!("the parser requires a container or a service"),
     }

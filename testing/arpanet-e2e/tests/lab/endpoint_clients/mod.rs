@@ -38,6 +38,7 @@ mod project;
 mod prunes;
 mod relays;
 mod relocation;
+mod rollbacks;
 mod shop;
 mod structures;
 mod testcontainers;

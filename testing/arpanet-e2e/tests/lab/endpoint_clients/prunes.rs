@@ -41,7 +41,7 @@ volumes: {data: {}}
 pub(super) const IMAGE_WITH_LINK: &str =
     "printf 'FROM arpanet2-lab\nRUN ln -s /data /link' | docker build -t app -";
 
-fn prune_all(lab: &TestLab) {
+pub(super) fn prune_all(lab: &TestLab) {
     for host in HOSTS {
         // The agent's own probe is a prune, too, and the engine refuses a second one.
         wait_for_success(|| lab.try_docker(host, "system prune -af --volumes"));

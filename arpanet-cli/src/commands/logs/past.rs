@@ -1,0 +1,100 @@
+//! `arpanet2 logs --service NAME --previous` and `--failed`: the stored output of containers that no longer exist.
+
+use arpanet_client::NodeClient;
+use arpanet_client::stdio_frames::StdioFrameKind;
+use arpanet_core::deployment::{LogLine, PastVersion};
+use arpanet_core::runtime::OutputStream;
+use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
+
+use super::write_output;
+use crate::applications;
+
+/// Returns the help of the flag for a version.
+pub(super) fn help(version: &str) -> String {
+    let (lines, kibibytes) = (PastVersion::MAX_LOG_LINES, PastVersion::MAX_LOG_BYTES >> 10);
+    format!(
+        "With --service, print the output of {version}. The cluster keeps the last {lines} lines of each replica, up to {kibibytes} KiB"
+    )
+}
+
+/// Prints the output of a past version's replicas on one node, or on all nodes.
+pub(super) async fn run(
+    client: &NodeClient,
+    service: &str,
+    version: PastVersion,
+    only_on: Option<NodeAddr>,
+    tail: Option<usize>,
+) -> Result<()> {
+    let all = applications::fetch(client).await?.services;
+    let name = if service.contains('/') {
+        service
+    } else if let Some(found) = applications::find(&all, service)? {
+        &found.name
+    } else {
+        let error = Error::new(
+            ErrorKind::NotFound,
+            format!("no project has the service {service}"),
+        );
+        return Err(error.with_hint("arpanet2 status lists the services, such as shop/web"));
+    };
+    let mut lines = client.deployments().past_logs(name, version).await?;
+    if let Some(node) = only_on {
+        lines.retain(|line| line.node == node);
+        if lines.is_empty() {
+            let message = format!("{node} has no log of the {version} version of {name}");
+            return Err(Error::new(ErrorKind::NotFound, message)
+                .with_hint("omit --node to print the logs of all nodes"));
+        }
+    }
+    for line in last_of_each_replica(&lines, tail.unwrap_or(usize::MAX)) {
+        let kind = match line.stream {
+            OutputStream::Stderr => StdioFrameKind::Stderr,
+            _ => StdioFrameKind::Stdout,
+        };
+        if !write_output(kind, format!("{}/{line}\n", line.node).as_bytes())? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn last_of_each_replica(lines: &[LogLine], count: usize) -> impl Iterator<Item = &LogLine> {
+    let logs = lines.chunk_by(|one, next| one.replica == next.replica);
+    logs.flat_map(move |log| &log[log.len().saturating_sub(count)..])
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::args::Cli;
+
+    #[test]
+    fn the_tail_applies_to_each_replica() {
+        let lines = [("a", "1"), ("a", "2"), ("a", "3"), ("b", "4")].map(|(replica, text)| {
+            LogLine::new(
+                replica.into(),
+                "0.1".parse().unwrap(),
+                OutputStream::Stdout,
+                text.into(),
+            )
+        });
+        let tail = |count| {
+            String::from_iter(last_of_each_replica(&lines, count).map(|it| it.text.as_str()))
+        };
+        assert_eq!([0, 2, usize::MAX].map(tail), ["", "234", "1234"]);
+    }
+
+    #[test]
+    fn a_past_version_needs_a_service_and_cannot_be_followed() {
+        for flag in ["--previous", "--failed"] {
+            for other in ["", "web", "--service a/b -f", "--service a/b --since 1"] {
+                let words = ["arpanet2", "logs", flag]
+                    .into_iter()
+                    .chain(other.split_whitespace());
+                assert!(Cli::try_parse_from(words).is_err(), "{flag} {other}");
+            }
+        }
+    }
+}

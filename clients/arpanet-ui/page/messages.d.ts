@@ -84,13 +84,22 @@ export interface IngressPort {
   problems: { node: string; container?: string | null; message: string; hint: string }[];
 }
 
+export interface Revision {
+  number: number;
+  image: string;
+  image_id: string;
+  deployed_at: number;
+  node: string;
+}
+
 export interface Application {
   name: string;
   project: string | null;
   running: number;
   expected: number;
-  containers: { node: string; name: string; state: string; reason: string | null }[];
+  containers: { node: string; name: string; state: string; reason: string | null; cause?: string }[];
   deploy?: { kind: string; state: string; replaced: number; total: number };
+  history?: Revision[];
 }
 
 export interface Details {

@@ -231,8 +231,8 @@ function buildServices(state, nodeAt, containerAt) {
     const application = state.applications.get(name);
     const states = providers.map((it) => it.status);
     // A container that does not run has no instance.
-    for (const { state } of application?.containers ?? [])
-      if (providers.length === 0 || state !== "running") states.push(statusOfServing(state));
+    for (const container of application?.containers ?? [])
+      if (providers.length === 0 || container.state !== "running") states.push(statusOfServing(container));
     let summary = providers.length === 0 && application?.expected === 0 ? status("off", "stopped") : summarize(states);
     if (application?.deploy && summary.level !== "failure") summary = statusOfDeploy(application.deploy);
     return { name, href: path("services", name), order, status: summary, providers, isBuiltIn, application };
@@ -253,10 +253,11 @@ export function statusOfInstance(health, isDrained) {
 }
 
 /**
- * @param {string} state That of a container of an application.
+ * @param {{ state: string, cause?: string }} container A container of an application.
  * @returns {Status}
  */
-export function statusOfServing(state) {
+export function statusOfServing({ state, cause }) {
+  if (cause === "missing") return status("failure", "missing");
   /** @type {Record<string, Level>} */
   const levels = {
     running: "ok",

@@ -123,7 +123,8 @@ const serviceTable = (services, model) =>
   table(["Service", "State", "Instances", "Ports", "Nodes"], services, (service) => {
     const { providers, application } = service;
     const passing = providers.filter((it) => it.status.level === "ok").length;
-    const ofContainers = (application?.containers ?? []).flatMap((it) => model.nodeAt.get(it.node) ?? []);
+    const existing = (application?.containers ?? []).filter((it) => it.cause !== "missing");
+    const ofContainers = existing.flatMap((it) => model.nodeAt.get(it.node) ?? []);
     const nodes = [...new Set([...providers.flatMap((it) => it.node ?? []), ...ofContainers])];
     return [
       service.name,

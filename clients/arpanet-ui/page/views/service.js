@@ -1,13 +1,14 @@
-// One service with its instances.
+// One service with its instances and revisions.
 
 import { h } from "../dom.js";
-import { byOrder, sortKey } from "../format.js";
+import { byOrder, sortKey, time } from "../format.js";
 import { statusOfServing } from "../model.js";
 import { withQuery } from "../routes.js";
 import { badge, button, itemHeader, link, mono, row, section, table } from "../widgets.js";
 
-/** @import { Children } from "../dom.js" */
-/** @import { Model, Service } from "../model.js" */
+/** @import { Children, View } from "../dom.js" */
+/** @import { Revision } from "../messages.d.ts" */
+/** @import { Model, Service, Status } from "../model.js" */
 /** @import { Problem } from "../problems.js" */
 
 /**
@@ -36,8 +37,9 @@ export function serviceView(service, model, problems) {
     ],
   );
   const { application } = service;
-  const members = (application?.containers ?? []).map((it) => ({ ...it, status: statusOfServing(it.state) }));
-  const containers = table(["Container", "State", "Node"], members, ({ node: address, name, status, reason }) => {
+  const members = (application?.containers ?? []).map((it) => ({ ...it, status: statusOfServing(it) }));
+  const containers = table(["Container", "State", "Node"], members, ({ node: address, name, status, reason, cause }) => {
+    if (cause === "missing") return [name, name, badge(status), null];
     const node = model.nodeAt.get(address);
     const container = node?.containers.find((it) => it.name === name);
     const state = [badge(status), reason && h("p", { class: "reason" }, `It ${reason}.`)];
@@ -49,5 +51,28 @@ export function serviceView(service, model, problems) {
     itemHeader(["Services", "/services"], service, problems, trace),
     application && section(`${application.running} of ${application.expected} containers running${progress}`, containers),
     providers.length > 0 && section("Instances", instances),
+    application?.history && section("History", historyTable(application.history, model)),
   ];
+}
+
+/**
+ * @param {Revision[]} history The current revision is first.
+ * @param {Model} model
+ * @returns {View}
+ */
+function historyTable(history, model) {
+  /** @type {Status} */
+  const status = { level: "ok", label: "current" };
+  const revisions = history.map((it) => ({ ...it, status }));
+  return table(["Revision", "Deployed", "From node", "Image", "Image id"], revisions, (it) => {
+    const node = model.nodeAt.get(it.node);
+    return [
+      String(it.number),
+      [it.number, " ", it === revisions[0] && h("span", { class: "tag" }, status.label)],
+      time(1000 * it.deployed_at),
+      node ? link(node) : it.node,
+      it.image,
+      mono(it.image_id.replace("sha256:", "").slice(0, 12)),
+    ];
+  });
 }

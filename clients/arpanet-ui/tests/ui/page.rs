@@ -85,6 +85,33 @@ fn a_service_of_compose_shows_its_running_and_expected_containers() {
 
 #[arpanet_live::needs(browser)]
 #[test]
+fn a_service_shows_its_history_and_a_missing_replica_without_a_node() {
+    let (agent, browser) = open(2);
+    let missing = json!({"node": "0.2", "name": "shop-web-1", "state": "lost", "reason": "is missing", "cause": "missing"});
+    let history = [(7, "<b>web</b>:2"), (5, "web:1")].map(|(number, image)| {
+        json!({"number": number, "image": image, "image_id": "sha256:0123456789abcdef", "deployed_at": 1, "node": "0.1", "has_data": false})
+    });
+    let service = json!({"name": "shop/web", "project": "shop", "running": 0, "expected": 1, "containers": [missing], "history": history});
+    agent.send(json!({"type": "application", "removed": false, "service": service}));
+    browser.click("nav a[href='/services']");
+    browser.expect("tbody tr", &["shop/web unavailable 0 of 1 running"]);
+    browser.expect_count("tr:has(a[href='/services/shop%2Fweb']) a", 1);
+    browser.click("a[href='/services/shop%2Fweb']");
+    browser.expect(
+        "main",
+        &[
+            "shop-web-1 missing",
+            "7 current",
+            "node1 <b>web</b>:2 0123456789ab",
+            "node1 web:1",
+        ],
+    );
+    browser.expect_count("main .tag", 1);
+    browser.expect_count("main a[href='/nodes/0.2']", 0);
+}
+
+#[arpanet_live::needs(browser)]
+#[test]
 fn an_agent_that_hangs_or_a_server_that_ends_is_shown() {
     let (agent, browser) = open(2);
     agent.shared.hangs.store(true, Ordering::Relaxed);

@@ -3,21 +3,23 @@
 
 // `docs/architecture/services.md` explains these layers, and `tests/layers.rs` has their order.
 mod api;
-mod decisions;
+
 mod deployments;
-mod docker;
+
 mod endpoint;
-mod error;
+
 mod files;
 mod images;
 mod inventory;
 mod keepers;
-mod model;
+
 mod networks;
 mod peers;
 mod services;
 mod transport;
 mod volumes;
+
+use arpanet_model::{decisions, docker, error, model};
 
 #[doc(hidden)]
 pub use self::decisions::moves::example::ExampleCluster;

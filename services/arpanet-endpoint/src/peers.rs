@@ -26,7 +26,7 @@ use crate::services::aside::{self, Reinstate, Rejoin, SetAside};
 use crate::services::builder::{self, NoteHook, Remember};
 use crate::services::global::{self, Spread};
 use crate::services::ports::{self, StartAtHome};
-use crate::services::recipe::{self, ListResidents};
+use crate::services::recipe::{self, ListMoveCandidates};
 use crate::services::relocation::moves::{self, SendContainer};
 use crate::services::relocation::standby::{self, DiscardRecipe, HasRecipe, StoreRecipe};
 use crate::services::relocation::transfer::{
@@ -49,8 +49,9 @@ use crate::transport::peer::PeerRequest;
 use crate::transport::requests::{Keep, Refresh, ReleaseKeepers, Remove, Restore};
 use crate::transport::store::{self, Stored};
 use crate::transport::{Lock, Reply, Request, Response, TUNNEL_PATH, proxy};
-use crate::volumes::Disk;
+
 use crate::volumes::backup::{self, ExportVolume, ImportVolume};
+use crate::volumes::disk;
 
 /// Matches a request against `Type(pattern) => handler` arms. Each handler returns the reply that its type declares.
 macro_rules! dispatch {
@@ -145,14 +146,14 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
         ConfirmHandover(ConfirmHandover { node, name }) => retirement::confirm_handover(site, node, &name).await?,
         Retire(Retire { container }) => retirement::retire(inventories, &container).await?,
 
-        ListResidents(ListResidents { volumes }) => recipe::residents(services, volumes).await?,
+        ListMoveCandidates(ListMoveCandidates { volumes }) => recipe::move_candidates(services, volumes).await?,
         SendContainer(send) => moves::send(services, send).await?,
         Receive(Receive { generation, arrival }) => site.complete(async move { Successor::new(generation).create(&own_services, arrival).await }).await?,
         HasRecipe(check) => standby::has_recipe(inventories, check).await?,
         StoreRecipe(recipe) => standby::store_recipe(inventories, recipe).await?,
         DiscardRecipe(DiscardRecipe { container }) => store::remove(site, Stored::Recipe, &container).await?,
 
-        MeasureDisk(MeasureDisk { volume }) => Disk::measure(site, &volume).await?,
+        MeasureDisk(MeasureDisk { volume }) => disk::measure(site, &volume).await?,
         BeginTransfer(begin) => source::begin(services, begin),
         Reserve(Reserve { reservation }) => site.complete(target::reserve(own_inventories, reservation)).await?,
         Fetch(fetch) => target::fetch(inventories, fetch),

@@ -94,7 +94,7 @@ async fn run(
         deployed_at: 0,
         node: local,
         has_data: !data_of(
-            &image.mounts_with(&template.settings),
+            &image.facts().mounts_with(&template.settings),
             template.settings.labels(),
         )
         .is_empty(),

@@ -86,7 +86,7 @@ async fn remove(services: &Services, created: &Created) {
     match engine.remove(id, options).await {
         Ok(()) => drop(engine.announce(&[id]).await),
         Err(_) => {
-            let mut removal = Removal::new(engine.node, &created.plan.occupant.key);
+            let mut removal = Removal::new(engine.node, &created.plan.placed.key);
             (removal.with_volumes, removal.only_if_stopped) = (true, true);
             let _ = services.inventories.remove_later(removal).await;
         }

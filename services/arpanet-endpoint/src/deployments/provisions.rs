@@ -94,7 +94,7 @@ fn explain_missing(site: &Site, name: &str, could_have: bool, error: Error) -> E
 
 /// A file in a mount would overwrite data, while the predecessor still runs.
 fn check_files(valid: &ValidSpec, image: &ClusterImage) -> Result<()> {
-    for mount in image.mounts_with(&valid.replica("")) {
+    for mount in image.facts().mounts_with(&valid.replica("")) {
         let mut paths = valid.spec.files.iter().map(|file| &file.path);
         if let Some(path) = paths.find(|path| Path::new(path).starts_with(&mount.target)) {
             let message = format!("the file {path} would be in the mount at {}", mount.target);

@@ -197,9 +197,7 @@ impl Rollout {
         .await?;
         // The deploy has not waited for the replicas that it could not have rolled back.
         let is_unconfirmed = |member: &&Member| {
-            let is_new = created
-                .iter()
-                .any(|new| new.plan.occupant.key == member.key);
+            let is_new = created.iter().any(|new| new.plan.placed.key == member.key);
             let is_kept = differences.kept.iter().any(|other| other.key == member.key);
             (is_new && member.generation.order == Order::DeployOnData)
                 || (is_kept && !self.is_well(member))
@@ -482,7 +480,7 @@ fn record_creation(applied: &mut Applied, plan: &Plan, differences: &Differences
     };
     applied
         .changes
-        .push(PlannedChange::new(replica, kind, plan.occupant.node));
+        .push(PlannedChange::new(replica, kind, plan.placed.node));
     applied.warnings.extend(plan.warnings.clone());
 }
 

@@ -68,6 +68,7 @@ impl Rollout {
             // As in Compose, a successor keeps the anonymous volumes, which can be all data of a database.
             for mount in self
                 .image
+                .facts()
                 .mounts_with(&settings)
                 .iter()
                 .filter(|own| own.is_anonymous())

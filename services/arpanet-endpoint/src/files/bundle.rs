@@ -8,8 +8,10 @@ use arpanet_core::blocking::run_blocking;
 use serde::{Deserialize, Serialize};
 
 use super::copies::{self, CopiedFiles, Copies};
+use super::survey;
+use super::tree;
 use super::tree::Tree;
-use super::{Original, ProjectFiles, Readiness};
+use super::{Original, Readiness};
 use crate::docker::Container;
 use crate::error::{Error, Result};
 use crate::transport::Site;
@@ -46,7 +48,7 @@ impl FileBundle {
             let is_copy = bundle.mounted.iter().any(|path| path == source);
             mount.is_host_path() && !is_copy
         });
-        let survey = ProjectFiles::survey(site, all_labels, paths.clone(), false).await;
+        let survey = survey::examine(site, all_labels, paths.clone(), false).await;
         for path in paths.into_iter().map(|mount| mount.source) {
             match survey.mounts.get(&path) {
                 Some(Readiness::Copyable(original)) if bundle.source == site.local.node => {
@@ -73,7 +75,7 @@ impl FileBundle {
                 }
             };
             let root = root.ok_or_else(|| site.local.unreachable(&"its files are unknown"))?;
-            let tree = run_blocking(move || Ok(found.read(&root))).await?;
+            let tree = run_blocking(move || Ok(tree::read(&found, &root))).await?;
             self.trees.push(tree.map_err(|error| {
                 let path = original.path.display();
                 Error::conflict(format!("it mounts {path}, and {error}"))

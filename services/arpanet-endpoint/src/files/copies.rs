@@ -3,11 +3,10 @@
 //! An engine follows the links on a mount's path when the container starts. So a copy stays with the files that they have led to then.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::NodeAddr;
 use arpanet_core::blocking::run_blocking;
 use arpanet_util::file::create_dir_durably;
 use futures_util::future::join_all;
@@ -24,6 +23,7 @@ use crate::docker::{Container, labels};
 use crate::error::{Error, Fault, Result};
 use crate::inventory::{COPIES_DIRECTORY, Claims, Inventories};
 use crate::model::Capability;
+pub(crate) use crate::model::CopiedFiles;
 use crate::transport::{Engine, Selection, Site, peer_requests};
 
 peer_requests! {
@@ -36,54 +36,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long copies are kept for a container that does not exist yet. Its entry node can fail before
 /// creating it.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// The value of the label [`labels::FILES`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct CopiedFiles {
-    /// The container's [`labels::ID`].
-    pub(crate) id: String,
-    /// The node with the originals.
-    pub(crate) source: NodeAddr,
-    pub(crate) originals: Vec<Original>,
-}
-
-impl CopiedFiles {
-    /// Returns the path of a copy on a node with this [`COPIES_DIRECTORY`].
-    pub(crate) fn path(&self, directory: &Path, index: usize) -> PathBuf {
-        directory.join(&self.id).join(index.to_string())
-    }
-
-    /// Reads the label of a listed or inspected container.
-    ///
-    /// A container can also inherit the label from its image. The label therefore counts only if
-    /// the container mounts the first copy, which an image cannot cause.
-    pub(super) fn of(container: &Container, directory: &Path) -> Option<Self> {
-        let files: Self = container.labels().decode(labels::FILES)?;
-        let first = files.path(directory, 0);
-        let mut mounts = container.mounts().into_iter();
-        let is_mounted = mounts.any(|mount| Path::new(&mount.source) == first);
-        (files.has_valid_id() && is_mounted).then_some(files)
-    }
-
-    /// Returns the path of the copy that stands for a mount's source, given the sources of all originals.
-    pub(crate) fn copy_of(
-        &self,
-        source: &str,
-        sources: &[PathBuf],
-        directory: &Path,
-    ) -> Option<PathBuf> {
-        let index = sources.iter().position(|own| own == Path::new(source))?;
-        Some(self.path(directory, index))
-    }
-
-    pub(crate) fn to_label(&self) -> String {
-        json!(self).to_string()
-    }
-
-    fn has_valid_id(&self) -> bool {
-        !self.id.is_empty() && self.id.bytes().all(|byte| byte.is_ascii_hexdigit())
-    }
-}
 
 /// The state of all copies on this node.
 #[derive(Debug)]

@@ -10,11 +10,11 @@ pub(crate) mod copies;
 pub(crate) mod fuzzing;
 pub(crate) mod originals;
 pub(crate) mod paths;
-mod survey;
+pub(crate) mod survey;
 mod tree;
 mod upload_filter;
 pub(crate) mod uploads;
 
 pub(crate) use self::bundle::FileBundle;
-pub(crate) use self::survey::{ProjectFiles, Readiness};
-pub(crate) use self::tree::Original;
+
+use crate::model::{Original, Readiness};

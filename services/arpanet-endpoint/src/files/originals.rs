@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::Original;
 use super::copies::{CopiedFiles, Copies};
+use super::tree;
 use super::tree::{ReadError, Tree};
 use crate::docker::labels;
 use crate::error::{Error, Fault, Result};
@@ -111,15 +112,15 @@ pub(crate) async fn read(
     let root = root.ok_or_else(|| Error::unavailable("the Docker engine does not respond"))?;
     let path = original.path.display().to_string();
     let read = move || {
-        let location = original.location(&root)?;
+        let location = tree::location(&original, &root)?;
         if !pinned.is_empty() && location != pinned {
             return Ok(None);
         }
-        match original.check(&root)? {
+        match tree::check(&original, &root)? {
             current if current == version && !version.is_empty() => Ok(None),
             _ => {
-                let mut tree = original.read(&root)?;
-                let is_unchanged = original.location(&root)? == location;
+                let mut tree = tree::read(&original, &root)?;
+                let is_unchanged = tree::location(&original, &root)? == location;
                 tree.location = location;
                 Ok(Some(tree).filter(|_| is_unchanged || pinned.is_empty()))
             }

@@ -1,12 +1,12 @@
 //! A writable path stays with the node on which it was first used, until it is deleted there.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use arpanet_core::NodeAddr;
 use futures_util::future::join_all;
 
 use crate::docker::Mount;
+use crate::model::PathLocation;
 use crate::model::UsedPath;
 use crate::transport::{Node, Site, peer_requests};
 
@@ -20,69 +20,22 @@ pub(crate) async fn is_present(site: &Site, path: &str) -> bool {
     site.inventory().is_mounted(path) || site.host.has_path(path).await != Some(false)
 }
 
-/// The property that an earlier use of a path shares with a new container. The closest relation is first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Relation {
-    Owner,
-    Project,
-    Path,
-}
-
-/// A requested bind mount, with the nodes that have used its path, or one above or below it.
-#[derive(Debug)]
-pub(crate) struct PathLocation {
-    pub(crate) path: String,
-    pub(crate) is_writable: bool,
-    pub(crate) is_on_entry_node: bool,
-    pub(crate) uses: Vec<(NodeAddr, UsedPath)>,
-}
-
-impl PathLocation {
-    /// Leaves out the nodes that confirm that they no longer have the path.
-    pub(crate) async fn find(site: &Site, mount: &Mount) -> Self {
-        let (nodes, path) = (site.nodes(), Path::new(&mount.source));
-        let is_related = |used: &&UsedPath| {
-            path.starts_with(&used.path) || Path::new(&used.path).starts_with(path)
-        };
-        let mut uses = Vec::new();
-        for node in nodes.iter() {
-            let paths = node.inventory.iter().flat_map(|known| known.paths.values());
-            uses.extend(paths.filter(is_related).map(|used| confirm(node, used)));
-        }
-        let uses = Vec::from_iter(join_all(uses).await.into_iter().flatten());
-        Self {
-            path: mount.source.clone(),
-            is_writable: mount.is_writable,
-            is_on_entry_node: uses.is_empty() || is_present(site, &mount.source).await,
-            uses,
-        }
+/// Finds the nodes that have used a path. Leaves out the nodes that confirm that they no longer have the path.
+pub(crate) async fn find(site: &Site, mount: &Mount) -> PathLocation {
+    let (nodes, path) = (site.nodes(), Path::new(&mount.source));
+    let is_related =
+        |used: &&UsedPath| path.starts_with(&used.path) || Path::new(&used.path).starts_with(path);
+    let mut uses = Vec::new();
+    for node in nodes.iter() {
+        let paths = node.inventory.iter().flat_map(|known| known.paths.values());
+        uses.extend(paths.filter(is_related).map(|used| confirm(node, used)));
     }
-
-    /// Returns the nodes whose copy of the path a container must get. Without any, it gets that of the entry node.
-    ///
-    /// The owner's own paths always count. With a constraint, those of other owners do not: services on different hosts can each have
-    /// their `/data`. The path of another project counts only if the container would otherwise get an empty directory.
-    pub(crate) fn homes(&self, owner: &str, has_constraint: bool) -> BTreeSet<NodeAddr> {
-        let project = |owner: &str| Some(owner.split_once('/')?.0.to_owned());
-        let relation = |used: &UsedPath| {
-            let is_equal = used.path == self.path;
-            let is_related = is_equal || self.is_writable || !self.is_on_entry_node;
-            let mut services = used.services();
-            if is_related && used.owners.contains(owner) {
-                Some(Relation::Owner)
-            } else if has_constraint {
-                None
-            } else if is_related && services.any(|service| project(service) == project(owner)) {
-                Some(Relation::Project)
-            } else {
-                (is_equal && !self.is_on_entry_node).then_some(Relation::Path)
-            }
-        };
-        let uses = self.uses.iter();
-        let related = uses.filter_map(|(node, used)| Some((relation(used)?, *node)));
-        let closest = related.clone().map(|(relation, _)| relation).min();
-        let homes = related.filter(|(relation, _)| Some(*relation) == closest);
-        homes.map(|(_, node)| node).collect()
+    let uses = Vec::from_iter(join_all(uses).await.into_iter().flatten());
+    PathLocation {
+        path: mount.source.clone(),
+        is_writable: mount.is_writable,
+        is_on_entry_node: uses.is_empty() || is_present(site, &mount.source).await,
+        uses,
     }
 }
 

@@ -1,6 +1,5 @@
 //! Finds out on the entry node which mounts of a new container can be copied, and whether its project's volumes can be on another node.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,8 +8,10 @@ use tokio::time::timeout;
 
 use super::Original;
 use super::compose_file::{self, Outline};
+use super::tree;
 use crate::docker::{Labels, Mount, labels};
 use crate::error::Result;
+use crate::model::{ProjectFiles, Readiness};
 use crate::transport::Site;
 
 /// The time limit for reading a project's files, because a file server that does not respond must
@@ -19,76 +20,54 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The directory in which Compose mounts secrets.
 const SECRETS: &str = "/run/secrets";
 
-/// Whether the source of a read-only mount can be copied.
-#[derive(Debug, Clone)]
-pub(crate) enum Readiness {
-    Copyable(Original),
-    /// The reason is a clause, such as "it contains a socket".
-    Uncopyable(String),
-    Missing,
-}
-
-/// The files of the entry node, as far as they affect a new container.
-#[derive(Debug, Default)]
-pub(crate) struct ProjectFiles {
-    /// The read-only mounts that are missing or belong to the project, by source path.
-    pub(crate) mounts: BTreeMap<String, Readiness>,
-    /// Whether a container with a volume of the project can need the entry node.
-    pub(crate) ties_volumes: bool,
-    /// The services with `deploy.mode: global`.
-    pub(crate) global_services: BTreeSet<String>,
-}
-
-impl ProjectFiles {
-    /// Examines the files that a new container mounts. `paths` are the container's bind mounts.
-    pub(crate) async fn survey(
-        site: &Site,
-        all_labels: Labels<'_>,
-        paths: Vec<Mount>,
-        has_new_volume: bool,
-    ) -> Self {
-        let mut files = Self::default();
-        for mount in paths.iter().filter(|mount| !is_written(mount, &paths)) {
-            if site.host.has_path(&mount.source).await == Some(false) {
-                let source = mount.source.clone();
-                files.mounts.insert(source, Readiness::Missing);
-            }
+/// Examines the files that a new container mounts. `paths` are the container's bind mounts.
+pub(crate) async fn examine(
+    site: &Site,
+    all_labels: Labels<'_>,
+    paths: Vec<Mount>,
+    has_new_volume: bool,
+) -> ProjectFiles {
+    let mut files = ProjectFiles::default();
+    for mount in paths.iter().filter(|mount| !is_written(mount, &paths)) {
+        if site.host.has_path(&mount.source).await == Some(false) {
+            let source = mount.source.clone();
+            files.mounts.insert(source, Readiness::Missing);
         }
-        let directory = all_labels.get(labels::WORKING_DIR);
-        // The first replica of a service gets the warning about `deploy.mode`.
-        let is_first = all_labels.get(labels::NUMBER) == "1" && !all_labels.has(labels::ID);
-        // If the client runs on another computer, this host does not have the project's directory.
-        if !Path::new(directory).is_absolute()
-            || !(is_first || has_new_volume || paths.iter().any(|mount| !mount.is_writable))
-            || site.host.has_path(directory).await == Some(false)
-        {
-            return files;
-        }
-        let names = all_labels.get(labels::CONFIG_FILES).split(',');
-        let project = Project {
-            names: names.map(PathBuf::from).collect(),
-            directory: directory.into(),
-            root: site.host.root().await,
-        };
-        let (cluster, is_hidden) = (site.cluster.clone(), site.is_hidden());
-        let read = run_blocking(move || {
-            let is_cluster_network = |name: &str| cluster.engine_network(name).is_some();
-            Ok(project.complete(files, &paths, has_new_volume, &is_cluster_network))
-        });
-        let files = timeout(SURVEY_TIMEOUT, read).await;
-        let files = files.ok().and_then(Result::ok);
-        let mut files = files.flatten().unwrap_or_else(|| Self {
-            ties_volumes: true,
-            ..Self::default()
-        });
-        files.ties_volumes |= is_hidden;
-        for readiness in files.mounts.values_mut() {
-            if is_hidden && matches!(readiness, Readiness::Copyable(_)) {
-                *readiness = Readiness::Uncopyable("its node has hidden its Docker API".to_owned());
-            }
-        }
-        files
     }
+    let directory = all_labels.get(labels::WORKING_DIR);
+    // The first replica of a service gets the warning about `deploy.mode`.
+    let is_first = all_labels.get(labels::NUMBER) == "1" && !all_labels.has(labels::ID);
+    // If the client runs on another computer, this host does not have the project's directory.
+    if !Path::new(directory).is_absolute()
+        || !(is_first || has_new_volume || paths.iter().any(|mount| !mount.is_writable))
+        || site.host.has_path(directory).await == Some(false)
+    {
+        return files;
+    }
+    let names = all_labels.get(labels::CONFIG_FILES).split(',');
+    let project = Project {
+        names: names.map(PathBuf::from).collect(),
+        directory: directory.into(),
+        root: site.host.root().await,
+    };
+    let (cluster, is_hidden) = (site.cluster.clone(), site.is_hidden());
+    let read = run_blocking(move || {
+        let is_cluster_network = |name: &str| cluster.engine_network(name).is_some();
+        Ok(project.complete(files, &paths, has_new_volume, &is_cluster_network))
+    });
+    let files = timeout(SURVEY_TIMEOUT, read).await;
+    let files = files.ok().and_then(Result::ok);
+    let mut files = files.flatten().unwrap_or_else(|| ProjectFiles {
+        ties_volumes: true,
+        ..ProjectFiles::default()
+    });
+    files.ties_volumes |= is_hidden;
+    for readiness in files.mounts.values_mut() {
+        if is_hidden && matches!(readiness, Readiness::Copyable(_)) {
+            *readiness = Readiness::Uncopyable("its node has hidden its Docker API".to_owned());
+        }
+    }
+    files
 }
 
 /// Whether the container itself writes to the source of a mount.
@@ -134,7 +113,7 @@ impl Project {
                 },
                 path: path.to_owned(),
             };
-            Some(match original.check(root) {
+            Some(match tree::check(&original, root) {
                 Ok(_) => Readiness::Copyable(original),
                 Err(error) => Readiness::Uncopyable(error.to_string()),
             })

@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
+use crate::model::Original;
 use crate::model::stable_hash;
 
 /// The limits of one mount. Directories and links count as files.
@@ -24,13 +25,6 @@ const MAX_BYTES: u64 = 10 << 20;
 /// A file can change twice within the resolution of its timestamps, which would hide the second
 /// change. A tree that has changed within this time therefore gets no version.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
-
-/// A path of a host, which must not lead out of a directory.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Original {
-    pub(crate) directory: PathBuf,
-    pub(crate) path: PathBuf,
-}
 
 /// Why a path cannot be copied. `Display` is a clause: "it contains …".
 #[derive(Debug, derive_more::Display)]
@@ -100,39 +94,37 @@ pub(super) fn open_in_root(root: &Path, path: &Path, flags: OFlags) -> io::Resul
     Ok(openat2(root, path, flags, Mode::empty(), resolve)?)
 }
 
-impl Original {
-    /// Returns the version of the files, without reading their content.
-    pub(super) fn check(&self, root: &Path) -> Result<String, ReadError> {
-        self.walk(root, false).map(|tree| tree.version)
-    }
+/// Returns the version of the files, without reading their content.
+pub(super) fn check(original: &Original, root: &Path) -> Result<String, ReadError> {
+    walk(original, root, false).map(|tree| tree.version)
+}
 
-    /// Returns a text that changes when a link on the path gets another target, as `current` does with each release.
-    pub(super) fn location(&self, root: &Path) -> io::Result<String> {
-        let opened = open_in_root(root, &self.path, OFlags::PATH)?;
-        let resolved = fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd()))?;
-        Ok(format!("{:x}", stable_hash(&resolved.to_string_lossy())))
-    }
+/// Returns a text that changes when a link on the path gets another target, as `current` does with each release.
+pub(super) fn location(original: &Original, root: &Path) -> io::Result<String> {
+    let opened = open_in_root(root, &original.path, OFlags::PATH)?;
+    let resolved = fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd()))?;
+    Ok(format!("{:x}", stable_hash(&resolved.to_string_lossy())))
+}
 
-    pub(super) fn read(&self, root: &Path) -> Result<Tree, ReadError> {
-        self.walk(root, true)
-    }
+pub(super) fn read(original: &Original, root: &Path) -> Result<Tree, ReadError> {
+    walk(original, root, true)
+}
 
-    fn walk(&self, root: &Path, with_content: bool) -> Result<Tree, ReadError> {
-        let directory = open_in_root(root, &self.directory, OFlags::PATH)?;
-        let relative = self.path.strip_prefix(&self.directory);
-        let relative = Path::new(".").join(relative.map_err(|_| ReadError::LeadsOutside)?);
-        let mut walk = Walk {
-            with_content,
-            ..Walk::default()
-        };
-        walk.visit(directory.as_fd(), &relative, PathBuf::new())?;
-        let version = (!walk.is_recent).then(|| format!("{:x}", stable_hash(&walk.changes)));
-        Ok(Tree {
-            version: version.unwrap_or_default(),
-            location: String::new(),
-            entries: walk.entries,
-        })
-    }
+fn walk(original: &Original, root: &Path, with_content: bool) -> Result<Tree, ReadError> {
+    let directory = open_in_root(root, &original.directory, OFlags::PATH)?;
+    let relative = original.path.strip_prefix(&original.directory);
+    let relative = Path::new(".").join(relative.map_err(|_| ReadError::LeadsOutside)?);
+    let mut walk = Walk {
+        with_content,
+        ..Walk::default()
+    };
+    walk.visit(directory.as_fd(), &relative, PathBuf::new())?;
+    let version = (!walk.is_recent).then(|| format!("{:x}", stable_hash(&walk.changes)));
+    Ok(Tree {
+        version: version.unwrap_or_default(),
+        location: String::new(),
+        entries: walk.entries,
+    })
 }
 
 #[derive(Debug, Default)]

@@ -3,7 +3,7 @@
 use super::local::{self, Overlap};
 use super::lookup::{ClusterImage, ClusterTags, ImageCopy, is_same, resolve};
 use super::tags::is_digest;
-use super::transfer::{Consignment, Report};
+use super::transfer::{ImageSendRequest, Report};
 use super::{Compare, ImageCatalog, InspectImage, SendImage, made, origin, registry};
 use crate::error::{Error, Fault, Result};
 use crate::transport::{ClusterLock, Engine, JsonLines};
@@ -223,7 +223,7 @@ async fn send_from(
     architecture: &str,
     progress: Progress<'_>,
 ) -> Result<Result<Delivered>> {
-    let mut order = Consignment {
+    let mut order = ImageSendRequest {
         local_id: local.local_id.clone(),
         target: target.node,
         present_layers: 0,

@@ -12,7 +12,7 @@ use super::local::LocalImage;
 use super::tags::{Tag, Tagging, is_digest, normalize};
 use super::targets::{Attempts, Platform};
 use super::{ImageCatalog, InspectImage, ListTags};
-use crate::docker::{Json, Mount, Settings, mounts};
+use crate::decisions::survey::ImageFacts;
 use crate::error::{Error, Result};
 use crate::transport::{Engine, Node};
 
@@ -62,26 +62,19 @@ impl ClusterImage {
         &self.latest.content.architecture
     }
 
-    /// Returns the mounts of a container with this image, which adds anonymous volumes.
-    pub(crate) fn mounts_with(&self, settings: &Settings) -> Vec<Mount> {
-        let mut mounts = settings.mounts();
-        mounts::add_anonymous(&mut mounts, &self.latest.content.settings["Volumes"]);
-        mounts
-    }
-
-    /// Whether the image has a label. If no engine has reported its settings, the image may have
-    /// any label, so the result is `true`.
-    pub(crate) fn has_label(&self, name: &str) -> bool {
-        !self.latest.content.is_known() || self.latest.content.settings["Labels"][name].is_string()
-    }
-
-    /// Whether the engine runs a health check in a container with this image. The result is `true` if that is unknown.
-    pub(crate) fn has_engine_check_with(&self, settings: &Settings) -> bool {
-        let content = &self.latest.content;
-        let kind = [&settings.json, &content.settings]
-            .into_iter()
-            .find_map(|config| config.field("Healthcheck").field("Test").texts().next());
-        kind.map_or(!content.is_known(), |kind| kind != "NONE")
+    /// Returns what the placement of a container needs to know.
+    pub(crate) fn facts(&self) -> ImageFacts {
+        let alias = |copy: &ImageCopy| copy.local.is_alias.then(|| copy.local.local_id.clone());
+        ImageFacts {
+            settings: self.latest.content.settings.clone(),
+            is_known: self.latest.content.is_known(),
+            is_portable: self.is_portable(),
+            aliases: self
+                .copies
+                .iter()
+                .map(|copy| (copy.engine.node, alias(copy)))
+                .collect(),
+        }
     }
 
     /// Whether other nodes can get the image by this name. That requires a tag or a digest, because
@@ -90,14 +83,9 @@ impl ClusterImage {
         self.latest.tagged.is_some() || is_digest(&self.name)
     }
 
-    /// Returns the nodes that have the image, possibly with [another id](Self::alias_on).
+    /// Returns the nodes that have the image, possibly with another id.
     pub(crate) fn holders(&self) -> BTreeSet<NodeAddr> {
         self.copies.iter().map(|copy| copy.engine.node).collect()
-    }
-
-    /// Returns the id by which the engine of a node knows the image, if clients know it by another one.
-    pub(crate) fn alias_on(&self, node: NodeAddr) -> Option<&str> {
-        Some(&self.local_on(node).filter(|local| local.is_alias)?.local_id)
     }
 
     /// Whether the engine of a node itself resolves the name to this image.

@@ -40,7 +40,7 @@ use self::lookup::RecentLookups;
 use self::origin::{Identity, Inheritance, LocalNames};
 use self::registry::Credentials;
 use self::tags::{Tag, Tags};
-use self::transfer::Consignment;
+use self::transfer::ImageSendRequest;
 use crate::transport::{Site, Streamed, peer_requests};
 
 pub(crate) use self::lookup::{ClusterImage, ImageCopy, missing_image, require, resolve};
@@ -54,7 +54,7 @@ peer_requests! {
     /// Returns how much of an image the node's engine has.
     POST "images/compare" since ENDPOINT: Compare(; content: Content) -> Overlap;
     /// Makes the node send an image to another one. Each line of the reply is a [`transfer::Report`].
-    POST "images/send" since ENDPOINT: SendImage(; order: Consignment) -> Streamed;
+    POST "images/send" since ENDPOINT: SendImage(; order: ImageSendRequest) -> Streamed;
     /// Records that the `image` with this id on the node's engine is a [copy](made) of one on the node `original`.
     POST "images/copied" since KEEPERS: NoteCopy(image: String, original: Option<NodeAddr>) -> ();
     /// Returns the ids by which clients know images of the node's engine.

@@ -20,7 +20,7 @@ use crate::transport::{BodySender, Engine, JsonLines, Request, Response, Streame
 
 /// The request to send an image.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Consignment {
+pub(crate) struct ImageSendRequest {
     pub(crate) local_id: String,
     pub(crate) target: NodeAddr,
     /// The number of the image's lowest layers that the target has.
@@ -30,7 +30,7 @@ pub(crate) struct Consignment {
     pub(crate) architecture: Option<String>,
 }
 
-impl Consignment {
+impl ImageSendRequest {
     /// Returns a request for the image's variant.
     fn request(&self, action: &str) -> Request {
         let mut request = Request::get(format!("/images/{}/{action}", self.local_id));
@@ -77,7 +77,7 @@ impl Report {
 
 /// Starts a transfer and returns the stream of its [reports](Report) immediately. The transfer ends
 /// when the client disconnects.
-pub(crate) fn send(catalog: &Arc<ImageCatalog>, order: Consignment) -> Streamed {
+pub(crate) fn send(catalog: &Arc<ImageCatalog>, order: ImageSendRequest) -> Streamed {
     let (shared, (reports, response)) = (Arc::clone(catalog), response::json_stream());
     catalog.site.spawn(async move {
         // A failed inspection is ignored, because the export then fails too and reports the reason.
@@ -123,7 +123,7 @@ fn explain(error: Error, engine: &Engine) -> Error {
 /// layers, retries with all layers.
 async fn deliver(
     catalog: &ImageCatalog,
-    order: &Consignment,
+    order: &ImageSendRequest,
     image: &Value,
     saved: &SharedExport,
     reports: &BodySender,

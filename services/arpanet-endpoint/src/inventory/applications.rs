@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::desired::stand_in;
 use super::discovered::Discovered;
-use super::outlook::Outlook;
+use super::forecast::FailoverForecast;
 use super::snapshot::{ContainerSet, Presence, Snapshot, Source};
 use super::{Inventories, records, vanished};
 use crate::docker::{Labels, labels};
@@ -42,13 +42,17 @@ peer_requests! {
     GET "data" since MOVES: KnownData(node: NodeAddr) -> Vec<String>;
 }
 
-fn condition_of(source: &Source, container: &ContainerSummary, outlook: &Outlook<'_>) -> Condition {
+fn condition_of(
+    source: &Source,
+    container: &ContainerSummary,
+    forecast: &FailoverForecast<'_>,
+) -> Condition {
     let own = container.condition();
     match own.state {
         ServingState::Stopped => own,
-        _ if source.presence == Presence::Down => outlook.with_lost_node(container),
+        _ if source.presence == Presence::Down => forecast.with_lost_node(container),
         _ if source.inventory.info.iter().any(|info| info.is_stopped) => {
-            outlook.with_stopped_engine(container)
+            forecast.with_stopped_engine(container)
         }
         _ => own,
     }
@@ -68,9 +72,9 @@ pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<
     let mut changes = site.nodes.subscribe();
     let mut major_changes = inventories.major_changes.subscribe();
     major_changes.mark_changed();
-    let circumstances = || (site.cluster.has_quorum(), site.cluster.failover_settings());
+    let polled_facts = || (site.cluster.has_quorum(), site.cluster.failover_settings());
     loop {
-        let earlier = circumstances();
+        let earlier = polled_facts();
         let had_major_change = major_changes.borrow_and_update().has_changed();
         let snapshot = inventories.snapshot();
         // `hide` reads all containers, so it runs only if its result can differ. Only duplicate data, removals and stops hide a
@@ -91,7 +95,7 @@ pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<
         apply(&site.cluster, snapshot);
         let earliest = Instant::now() + PAUSE_PER_CONTAINER * count;
         while timeout(RECHECK_INTERVAL, changes.changed()).await.is_err()
-            && circumstances() == earlier
+            && polled_facts() == earlier
         {}
         sleep_until(earliest).await;
         changes.mark_unchanged();
@@ -183,7 +187,7 @@ fn summarize(snapshot: &Snapshot) -> Applications {
     found.extend(duplicate_volumes(members, transfers));
     found.extend(duplicate_paths(members));
 
-    let (mut entries, outlook) = (Vec::new(), outlook(snapshot));
+    let (mut entries, forecast) = (Vec::new(), forecast(snapshot));
     for (source, container) in selection.remaining {
         let (node, name) = (source.node, &container.name);
         let is_stopped = snapshot.removals.stops(container);
@@ -193,7 +197,7 @@ fn summarize(snapshot: &Snapshot) -> Applications {
         let condition = match selection.hidden.contains(&(node, name.clone())) {
             true => Condition::new(ServingState::Hidden),
             false if is_stopped => Condition::new(ServingState::Stopped),
-            false => condition_of(source, container, &outlook),
+            false => condition_of(source, container, &forecast),
         };
         entries.push(Entry::new(node, container, condition));
     }
@@ -295,12 +299,12 @@ fn summarize(snapshot: &Snapshot) -> Applications {
     applications
 }
 
-fn outlook(snapshot: &Snapshot) -> Outlook<'_> {
+fn forecast(snapshot: &Snapshot) -> FailoverForecast<'_> {
     let up = (snapshot.members()).filter(|member| member.presence == Presence::Up);
     let working = up
         .clone()
         .filter(|member| member.inventory.info.iter().any(EngineInfo::responds));
-    Outlook {
+    FailoverForecast {
         settings: snapshot.failover_settings,
         has_quorum: snapshot.has_quorum,
         working: working.map(|member| member.node).collect(),

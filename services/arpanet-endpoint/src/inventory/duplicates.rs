@@ -6,12 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arpanet_core::NodeAddr;
-use arpanet_core::application::{Applications, DuplicateKind};
 
 use super::Inventories;
-use crate::error::{Error, Result};
 use crate::model::{AnyContainer, ContainerSummary, Inventory, Removals, ServiceId};
-use crate::transport::{Nodes, Site};
+use crate::transport::Site;
 
 /// The rank of a container whose node is no member, or has only just joined again.
 pub(crate) const UNRANKED: i64 = i64::MAX;
@@ -22,7 +20,7 @@ const LEAD: i64 = 1_000_000;
 
 /// A container with its node and its rank.
 #[derive(Debug, Clone, Copy, derive_more::Constructor)]
-pub(super) struct Contender<'a> {
+pub(super) struct RankedContainer<'a> {
     pub(super) node: NodeAddr,
     pub(super) container: &'a ContainerSummary,
     pub(super) rank: i64,
@@ -39,25 +37,27 @@ fn are_duplicates(a: &ContainerSummary, b: &ContainerSummary) -> bool {
 }
 
 /// Returns the groups of duplicates, each with the established container first.
-pub(super) fn find(mut contenders: Vec<Contender<'_>>) -> Vec<Vec<Contender<'_>>> {
-    contenders.sort_by_key(|contender| (contender.rank, contender.node));
-    let mut groups: Vec<Vec<Contender<'_>>> = Vec::new();
+pub(super) fn find(
+    mut ranked_containers: Vec<RankedContainer<'_>>,
+) -> Vec<Vec<RankedContainer<'_>>> {
+    ranked_containers.sort_by_key(|ranked| (ranked.rank, ranked.node));
+    let mut groups: Vec<Vec<RankedContainer<'_>>> = Vec::new();
     // The indexes of the groups, by the name and by the service of their established container.
     let mut indexes: BTreeMap<String, Vec<usize>> = BTreeMap::new();
-    for contender in contenders {
-        let container = contender.container;
+    for ranked in ranked_containers {
+        let container = ranked.container;
         let service = ServiceId::declared(container.labels()).map(|service| service.to_string());
         let keys = service.into_iter().chain([container.name.clone()]);
         let mut candidates = keys.clone().filter_map(|key| indexes.get(&key)).flatten();
         let found = candidates.find(|index| {
             let established = groups[**index][0];
-            established.node != contender.node && are_duplicates(established.container, container)
+            established.node != ranked.node && are_duplicates(established.container, container)
         });
         match found {
-            Some(index) => groups[*index].push(contender),
+            Some(index) => groups[*index].push(ranked),
             None => {
                 keys.for_each(|key| indexes.entry(key).or_default().push(groups.len()));
-                groups.push(vec![contender]);
+                groups.push(vec![ranked]);
             }
         }
     }
@@ -123,27 +123,4 @@ impl Ranking {
         let leads = given_up.map(|other| other.rank().saturating_sub(LEAD));
         leads.fold(rank, i64::min)
     }
-}
-
-/// Fails if a container has a duplicate. Compose would otherwise take one of them for a surplus replica, and remove it.
-pub(crate) fn check_unique(
-    applications: &Applications,
-    nodes: &Nodes,
-    node: NodeAddr,
-    name: &str,
-) -> Result<()> {
-    let copy = (node, name.to_owned());
-    let mut all =
-        (applications.duplicates.iter()).filter(|found| found.kind == DuplicateKind::Data);
-    let Some(duplicate) = all.find(|found| found.copies.contains(&copy)) else {
-        return Ok(());
-    };
-    let places =
-        Vec::from_iter(duplicate.copies.iter().map(|(node, _)| nodes.name(*node))).join(" and ");
-    let message = format!(
-        "{name} exists with different data on {places}, and clients reach only the first one"
-    );
-    Err(Error::conflict(message).with_hint(format!(
-        "remove the one that you do not need, which keeps its volumes: arpanet2 docker NODE rm -f {name}"
-    )))
 }

@@ -7,58 +7,15 @@ use arpanet_core::NodeAddr;
 use super::Inventories;
 use crate::docker::{Container, labels};
 use crate::error::{Error, Result};
-use crate::model::{
-    AnyContainer, ContainerSummary, DISPOSABLE_HINT, NO_PREDECESSOR, Place, split_temporary,
-};
+use crate::model;
+use crate::model::{AnyContainer, ContainerSummary, NO_PREDECESSOR, Place, split_temporary};
 use crate::transport::{Engine, Node, Nodes, Parameters};
 
 /// The length of an id as Docker prints it.
 const SHORT_ID_CHARACTERS: usize = 12;
 
-/// The last known state of a container whose engine is unreachable. It can still run, because its host can be only cut off.
-#[derive(Debug, Clone)]
-pub(crate) struct LostContainer {
-    pub(crate) node: Node,
-    pub(crate) summary: ContainerSummary,
-    /// Whether it still gets traffic, because only its engine does not respond.
-    pub(crate) serves: bool,
-    /// Whether a client has stopped it since. Its `summary` then does not run.
-    pub(crate) is_stopped: bool,
-}
-
-impl LostContainer {
-    pub(crate) fn is_on_hidden_node(&self) -> bool {
-        self.node.is(|info| info.is_hidden)
-    }
-
-    /// Returns the error for a request that needs the container.
-    pub(crate) fn unreachable(&self) -> Error {
-        let (container, name, node) = (&self.summary, &self.summary.name, &self.node.name);
-        let error = self.node.unreachable(&format!("the container {name} is"));
-        match &container.data {
-            _ if self.is_on_hidden_node() => error.with_hint(format!(
-                "it has hidden its Docker API: run the command on {node}, or arpanet2 expose docker"
-            )),
-            Some(data) => {
-                let subject = format!("the container {name} and {data} are");
-                let mut error = self.node.unreachable(&subject);
-                if container.has_only_anonymous_volumes() {
-                    error.hint = error.hint.map(|hint| format!("{hint}; {DISPOSABLE_HINT}"));
-                }
-                error
-            }
-            None if container.place() == Place::Next => {
-                let subject = format!("the successor of {} is", container.replica());
-                (self.node.unreachable(&subject))
-                    .with_hint("run docker compose up again, which uses the other nodes")
-            }
-            None if self.node.hangs() => error,
-            None => error.with_hint(format!(
-                "start {node}, or replace the container: docker compose up, or docker rm -f {name}"
-            )),
-        }
-    }
-}
+/// A lost container, with the connection to its node if that is up.
+pub(crate) type LostContainer = model::LostContainer<Engine>;
 
 #[derive(Debug)]
 pub(crate) enum Found {

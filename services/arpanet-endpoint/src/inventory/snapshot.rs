@@ -7,7 +7,7 @@ use arpanet_core::application::{Duplicate, DuplicateKind};
 use arpanet_core::relocation::FailoverSettings;
 use arpanet_core::{Cluster, NodeAddr};
 
-use super::duplicates::{self, Contender, UNRANKED};
+use super::duplicates::{self, RankedContainer, UNRANKED};
 use crate::model::{AnyContainer, ContainerSummary, Inventory, Removals, Transfer, Transfers};
 use crate::model::{Capability, DesiredStates, merge_states};
 
@@ -110,7 +110,7 @@ impl Snapshot {
     }
 
     pub(super) fn select(&self) -> Selection<'_> {
-        let (mut selection, mut contenders) = (Selection::default(), Vec::new());
+        let (mut selection, mut ranked_containers) = (Selection::default(), Vec::new());
         for source in &self.sources {
             let (node, inventory) = (source.node, &source.inventory);
             let applies_removals = inventory.info.as_ref().is_none_or(|info| !info.is_hidden);
@@ -129,13 +129,13 @@ impl Snapshot {
                         true => container.rank(),
                         false => UNRANKED,
                     };
-                    contenders.push(Contender::new(node, container, rank));
+                    ranked_containers.push(RankedContainer::new(node, container, rank));
                 }
                 (selection.remaining).extend(source.is_member().then_some((source, container)));
             }
         }
-        for mut group in duplicates::find(contenders) {
-            let describe = |copy: &Contender<'_>| (copy.node, copy.container.name.clone());
+        for mut group in duplicates::find(ranked_containers) {
+            let describe = |copy: &RankedContainer<'_>| (copy.node, copy.container.name.clone());
             selection.hidden.extend(group[1..].iter().map(describe));
             group.retain(|copy| copy.rank != UNRANKED);
             if group.len() > 1 {

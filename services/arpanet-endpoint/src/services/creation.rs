@@ -1,4 +1,4 @@
-//! Creates a container for a client: a [`Survey`] has the facts, [`plan`] decides, and this file applies the plan.
+//! Creates a container for a client: a [`survey`] has the facts, the decisions make a [`Plan`], and this file applies the plan.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::builder::{Blueprint, Purpose};
+use super::survey::LiveSurvey;
 use super::{Services, survey};
-use crate::decisions::creation::{Plan, plan};
-use crate::decisions::occupants::Creation;
+use crate::decisions::creation::Plan;
+use crate::decisions::placed::Creation;
 use crate::decisions::request::ContainerRequest;
-use crate::decisions::survey::Survey;
 use crate::docker::{Container, labels};
 use crate::error::{Error, Fault, Result};
 use crate::files::copies;
@@ -22,6 +22,7 @@ use crate::networks;
 use crate::transport::{
     ClusterLock, Engine, Lease, RETRY_INTERVAL, RemovalOptions, Site, retry_if_missing,
 };
+use crate::volumes::location;
 
 /// Time until a node's reported memory includes a new container.
 const SETTLING_TIME: Duration = Duration::from_secs(30);
@@ -56,7 +57,7 @@ pub(crate) async fn create(services: &Services, request: ContainerRequest) -> Re
         let restarting =
             || (survey.predecessor.as_ref()).filter(|old| can_be_restarting(site, old, since));
         let is_absent =
-            |old: &Found| matches!(old, Found::Lost(_)) || survey.is_unreachable(old.node());
+            |old: &Found| matches!(old, Found::Lost(_)) || survey.facts.is_unreachable(old.node());
         if !restarting().is_some_and(is_absent) {
             let attempt = || place_and_create(services, &survey, &lease);
             match survey.image.try_nodes(attempt).await {
@@ -77,9 +78,9 @@ pub(crate) async fn preview(
     earlier: &mut Vec<Creation>,
 ) -> Result<Plan> {
     let survey = survey::take(services, &Arc::new(request), None).await?;
-    let plan = plan(&survey, earlier, &labels::new_id())?;
+    let plan = survey.plan(earlier, &labels::new_id())?;
     earlier.push(Creation {
-        occupant: plan.occupant.clone(),
+        placed: plan.placed.clone(),
         completed: None,
     });
     Ok(plan)
@@ -116,23 +117,27 @@ async fn remove_abandoned(inventories: &Inventories, request: &ContainerRequest)
     }
 }
 
-async fn place_and_create(services: &Services, survey: &Survey, lease: &Lease) -> Result<Created> {
+async fn place_and_create(
+    services: &Services,
+    survey: &LiveSurvey,
+    lease: &Lease,
+) -> Result<Created> {
     // The desired state compares the time in the key with its generations.
-    let service = ServiceId::of(&survey.request.name, survey.request.labels());
+    let service = ServiceId::of(&survey.facts.request.name, survey.facts.request.labels());
     let key = labels::id_at(services.inventories.desired(&service).next_generation());
     // Each plan must count the containers of those before, so they are made one at a time.
     let plan = {
         let mut creations = services.creations.lock();
-        let is_recent = |time: Instant| time.elapsed() < SETTLING_TIME;
+        let is_recent = |time| Instant::from_std(time).elapsed() < SETTLING_TIME;
         creations.retain(|other| other.completed.is_none_or(is_recent));
-        let plan = plan(survey, &creations, &key)?;
+        let plan = survey.plan(&creations, &key)?;
         creations.push(Creation {
-            occupant: plan.occupant.clone(),
+            placed: plan.placed.clone(),
             completed: None,
         });
         plan
     };
-    let target = survey.nodes.live_engine(plan.occupant.node)?;
+    let target = survey.nodes.live_engine(plan.placed.node)?;
     let attempt = || apply(services, survey, &plan, lease);
     // A prune can remove a replacement before its protection has begun.
     let created = match plan.is_kept {
@@ -140,8 +145,10 @@ async fn place_and_create(services: &Services, survey: &Survey, lease: &Lease) -
         false => attempt().await,
     };
     services.creations.lock().retain_mut(|creation| {
-        let is_own = creation.occupant.key == key;
-        creation.completed = creation.completed.or(is_own.then(Instant::now));
+        let is_own = creation.placed.key == key;
+        creation.completed = creation
+            .completed
+            .or(is_own.then(|| Instant::now().into_std()));
         !is_own || created.is_ok()
     });
     if let Some(files) = &plan.files {
@@ -156,11 +163,11 @@ async fn place_and_create(services: &Services, survey: &Survey, lease: &Lease) -
 
 async fn apply(
     services: &Services,
-    survey: &Survey,
+    survey: &LiveSurvey,
     plan: &Plan,
     lease: &Lease,
 ) -> Result<Container> {
-    let target = survey.nodes.live_engine(plan.occupant.node)?;
+    let target = survey.nodes.live_engine(plan.placed.node)?;
     let mounted_images = Vec::from_iter(survey.mounted_images.values());
     for image in [&survey.image].into_iter().chain(mounted_images) {
         services.images.provide(image, target).await?;
@@ -175,7 +182,7 @@ async fn apply(
             is_kept: plan.is_kept,
         },
         name: &plan.name,
-        parameters: &survey.request.parameters,
+        parameters: &survey.facts.request.parameters,
         settings: &plan.settings,
         image_id: (survey
             .image
@@ -209,13 +216,13 @@ async fn apply(
     if plan.is_announced {
         // Its protection has announced it, unless that has failed.
         let is_known = services.site.nodes().container(created.id()).is_some();
-        match survey.request.volumes().is_empty() {
+        match survey.facts.request.volumes().is_empty() {
             true if plan.is_kept && is_known && !target.hangs() => {}
             true => target.announce_container(created.id()).await?,
             false => target.announce(&[created.id()]).await?,
         }
         for volume in &survey.volumes {
-            let _ = volume.remove_requests().await;
+            let _ = location::remove_requests(volume).await;
         }
     }
     Ok(created)
@@ -225,7 +232,7 @@ async fn apply(
 async fn undo(services: &Services, target: &Engine, plan: &Plan, error: &Error) -> Result<()> {
     if error.is_unavailable() {
         // The engine can have created the container. Its anonymous volumes are empty, unless a client on its side has started it.
-        let mut removal = Removal::new(target.node, &plan.occupant.key);
+        let mut removal = Removal::new(target.node, &plan.placed.key);
         (removal.with_volumes, removal.only_if_stopped) = (true, true);
         return services.inventories.remove_later(removal).await;
     }

@@ -38,7 +38,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use self::relocation::transfer::source;
-use crate::decisions::occupants::Creation;
+use crate::decisions::placed::Creation;
 use crate::files::copies::Copies;
 use crate::images::ImageCatalog;
 use crate::inventory::Inventories;

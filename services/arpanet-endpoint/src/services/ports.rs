@@ -202,7 +202,7 @@ async fn find_holder<'a>(
 /// Fails if another service has a port of a planned container, so that no predecessor stops in vain. `members` are those of its service.
 pub(crate) async fn check_planned(site: &Site, plan: &Plan, members: &[Member]) -> Result<()> {
     let ports = Ports::new(plan.replica(), &plan.settings);
-    let home = plan.occupant.port_home.unwrap_or(plan.occupant.node);
+    let home = plan.placed.port_home.unwrap_or(plan.placed.node);
     let is_own = |container: &str| members.iter().any(|member| member.name == container);
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     while !ports.all().is_empty() {

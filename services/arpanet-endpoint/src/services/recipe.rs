@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::builder::{StoredRequest, stored_request};
 use super::{Services, addresses};
 use crate::decisions::fit::{Demands, lacks_restriction};
-use crate::decisions::moves::Resident;
+use crate::decisions::moves::MoveCandidate;
 use crate::decisions::overlap::requested_order;
-use crate::decisions::portability::{Emigrant, Neighbour};
+use crate::decisions::portability::{Neighbour, PortabilityFacts};
 use crate::docker::{ApiVersion, Container, Endpoints, Mount, Settings, Status, Volume, labels};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::files::FileBundle;
@@ -24,7 +24,7 @@ use crate::transport::{Engine, Selection, Site, peer_requests};
 
 peer_requests! {
     /// Returns the node's containers for a move, which can be one with `volumes`.
-    POST "relocation/list" since MOVES: ListResidents(volumes: bool) -> Vec<Resident>;
+    POST "relocation/list" since MOVES: ListMoveCandidates(volumes: bool) -> Vec<MoveCandidate>;
 }
 
 /// Everything that a successor needs, except for the content of its images and volumes. Deputies store it.
@@ -99,15 +99,15 @@ impl Package {
             Some(obstacle) => Err(Error::conflict(obstacle)),
             None => Self::checked(site, inspected, &neighbours).await,
         };
-        let emigrant = describe(site, inspected.clone(), None);
-        if let Some(owner) = emigrant.owner(&neighbours) {
+        let facts = describe(site, inspected.clone(), None);
+        if let Some(owner) = facts.owner(&neighbours) {
             return Err(Error::conflict(format!(
                 "it needs the container {} on its node",
                 owner.name()
             )));
         }
         let mut package = pack(inspected).await?;
-        for listed in Vec::from_iter(emigrant.sidecars(&neighbours)) {
+        for listed in Vec::from_iter(facts.sidecars(&neighbours)) {
             let sidecar =
                 pack(site.local.inspect(listed.id()).await?)
                     .await
@@ -131,11 +131,11 @@ impl Package {
         party: &[String],
     ) -> Result<Self> {
         let (site, neighbours) = (&services.site, neighbours(services).await?);
-        let emigrant = describe(site, inspected.clone(), None);
+        let facts = describe(site, inspected.clone(), None);
         let is_left = |other: &&Container| !party.iter().any(|id| id == other.id());
-        let left = emigrant
+        let left = facts
             .sidecars(&neighbours)
-            .chain(emigrant.owner(&neighbours))
+            .chain(facts.owner(&neighbours))
             .find(is_left);
         match left {
             Some(other) => Err(Error::conflict(format!(
@@ -153,30 +153,30 @@ impl Package {
             .await
             .map_err(Error::conflict)?;
         let ports = inspected.labels().home_ports();
-        let mut emigrant = describe(site, inspected, request.as_ref());
-        let settings = &mut emigrant.settings;
+        let mut facts = describe(site, inspected, request.as_ref());
+        let settings = &mut facts.settings;
         settings.set_host_name(request.as_ref().map_or("", |own| own.settings.host_name()));
         for name in [labels::CONFIG_HASH, labels::ONE_OFF] {
             settings.remove_labels(name);
         }
-        Self::new(site, emigrant, request, (files, ports)).await
+        Self::new(site, facts, request, (files, ports)).await
     }
 
     async fn checked(site: &Site, inspected: Container, neighbours: &[Neighbour]) -> Result<Self> {
         let request = stored_request(site, &inspected).await;
-        let emigrant = describe(site, inspected, request.as_ref());
-        let checked = check(site, &emigrant, neighbours).await;
-        Self::new(site, emigrant, request, checked.map_err(Error::conflict)?).await
+        let facts = describe(site, inspected, request.as_ref());
+        let checked = check(site, &facts, neighbours).await;
+        Self::new(site, facts, request, checked.map_err(Error::conflict)?).await
     }
 
     async fn new(
         site: &Site,
-        emigrant: Emigrant,
+        facts: PortabilityFacts,
         request: Option<StoredRequest>,
         (mut files, ports): (FileBundle, Option<HomePorts>),
     ) -> Result<Self> {
         files.read(site).await?;
-        let (inspected, settings) = (emigrant.inspected, emigrant.settings);
+        let (inspected, settings) = (facts.inspected, facts.settings);
         let mut images = vec![(settings.image().to_owned(), inspected.image_id().to_owned())];
         for name in settings.mounted_images() {
             let id = match request.as_ref().and_then(|own| own.images.get(&name)) {
@@ -260,13 +260,17 @@ pub(super) fn requested_settings(
     settings
 }
 
-fn describe(site: &Site, inspected: Container, request: Option<&StoredRequest>) -> Emigrant {
+fn describe(
+    site: &Site,
+    inspected: Container,
+    request: Option<&StoredRequest>,
+) -> PortabilityFacts {
     let (current, settings) = (
         inspected.settings(),
         requested_settings(&inspected, request),
     );
     let refusal = request.map_or(&current, |own| &own.settings).refusal();
-    Emigrant {
+    PortabilityFacts {
         node: site.local.node,
         dependencies: Dependencies::of(&current),
         cluster_networks: site.cluster_networks(inspected.networks()),
@@ -280,11 +284,11 @@ fn describe(site: &Site, inspected: Container, request: Option<&StoredRequest>) 
 /// Returns the files and the ports of a container that can leave with its volumes, or else why it cannot.
 async fn check(
     site: &Site,
-    emigrant: &Emigrant,
+    facts: &PortabilityFacts,
     neighbours: &[Neighbour],
 ) -> Result<(FileBundle, Option<HomePorts>), String> {
-    let ports = emigrant.check(neighbours)?;
-    Ok((FileBundle::find(site, &emigrant.inspected).await?, ports))
+    let ports = facts.check(neighbours)?;
+    Ok((FileBundle::find(site, &facts.inspected).await?, ports))
 }
 
 /// Returns all containers of this node, except for keepers and those that count as removed.
@@ -323,11 +327,14 @@ pub(super) async fn neighbours(services: &Services) -> Result<Vec<Neighbour>> {
     Ok(all)
 }
 
-/// Handles [`ListResidents`]. It has the containers that an endpoint has created, and the others that run, or can hold a volume of those.
-pub(crate) async fn residents(services: &Services, with_volumes: bool) -> Result<Vec<Resident>> {
+/// Handles [`ListMoveCandidates`]. It has the containers that an endpoint has created, and the others that run, or can hold a volume of those.
+pub(crate) async fn move_candidates(
+    services: &Services,
+    with_volumes: bool,
+) -> Result<Vec<MoveCandidate>> {
     let (site, neighbours) = (&services.site, neighbours(services).await?);
     let engine = &site.local;
-    let (mut volumes, mut residents) = (engine.volumes().await?, Vec::new());
+    let (mut volumes, mut move_candidates) = (engine.volumes().await?, Vec::new());
     volumes.retain(|volume| !volume.is_shared());
     for Neighbour { listed, .. } in &neighbours {
         let has_volume = listed.mounts().iter().any(|mount| !mount.is_bind());
@@ -336,29 +343,29 @@ pub(crate) async fn residents(services: &Services, with_volumes: bool) -> Result
             && let Some(inspected) = engine.inspect(listed.id()).await.unless(Fault::NotFound)?
         {
             let data = data_obstacle(&inspected).filter(|_| !with_volumes);
-            let mut resident = describe_resident(site, inspected, &neighbours, &volumes).await;
-            if let Some(data) = data.filter(|_| resident.obstacle.is_none()) {
-                resident.obstacle = Some(format!("{data}, and moves only with --volumes"));
-                resident.needs_volumes = true;
+            let mut movable = describe_candidate(site, inspected, &neighbours, &volumes).await;
+            if let Some(data) = data.filter(|_| movable.obstacle.is_none()) {
+                movable.obstacle = Some(format!("{data}, and moves only with --volumes"));
+                movable.needs_volumes = true;
             }
-            residents.push(resident);
+            move_candidates.push(movable);
         }
     }
-    Ok(residents)
+    Ok(move_candidates)
 }
 
 /// `volumes` are those that only this node has.
-async fn describe_resident(
+async fn describe_candidate(
     site: &Site,
     inspected: Container,
     neighbours: &[Neighbour],
     volumes: &[Volume],
-) -> Resident {
+) -> MoveCandidate {
     let request = stored_request(site, &inspected).await;
-    let emigrant = describe(site, inspected, request.as_ref());
-    let checked = check(site, &emigrant, neighbours).await;
+    let facts = describe(site, inspected, request.as_ref());
+    let checked = check(site, &facts, neighbours).await;
     let ports = checked.as_ref().ok().and_then(|(_, ports)| ports.as_ref());
-    let container = &emigrant.inspected;
+    let container = &facts.inspected;
     let (labels, mounts) = (container.labels(), container.data_volumes());
     let is_mounted = |volume: &&Volume| mounts.iter().any(|mount| mount.source == volume.name());
     let volumes = Vec::from_iter(volumes.iter().filter(is_mounted));
@@ -367,13 +374,13 @@ async fn describe_resident(
         Some(format!("it uses the volume {name}, which {obstacle}"))
     });
     let is_single = container.service().is_none();
-    Resident {
+    MoveCandidate {
         id: container.id().to_owned(),
         name: container.name().to_owned(),
         group: labels.get(labels::GROUP).to_owned(),
         demands: Demands::of(&container.settings()),
         is_running: container.is_running(),
-        can_overlap: emigrant.can_overlap(ports),
+        can_overlap: facts.can_overlap(ports),
         obstacle: checked.err().or(volume_obstacle),
         // A planner of version 0.1.3 does not know `is_single`.
         starts_first: requested_order(labels)
@@ -383,10 +390,8 @@ async fn describe_resident(
         volumes: Vec::from_iter(volumes.iter().map(|volume| volume.name().to_owned())),
         needs_volumes: false,
         is_single,
-        can_be_job: emigrant.can_be_job(),
-        owner: emigrant
-            .owner(neighbours)
-            .map(|owner| owner.id().to_owned()),
+        can_be_job: facts.can_be_job(),
+        owner: facts.owner(neighbours).map(|owner| owner.id().to_owned()),
         is_global: labels.is_global(),
         has_hook: store::contains(site, Stored::Hook, container.id()).await == Ok(true),
     }

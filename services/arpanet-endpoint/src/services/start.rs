@@ -4,10 +4,11 @@ use arpanet_core::{AppAddr, NodeAddr};
 
 use super::addresses::TakeTurn;
 use super::global;
+use crate::decisions;
 use crate::docker::Container;
 use crate::error::{Error, Result};
 use crate::files::copies;
-use crate::inventory::{Inventories, duplicates};
+use crate::inventory::Inventories;
 use crate::model::AnyContainer;
 use crate::networks;
 use crate::transport::requests::Refresh;
@@ -101,5 +102,5 @@ impl Inspected<'_> {
 
 /// Fails if a container has a duplicate with other data.
 pub(crate) fn check_unique(site: &Site, node: NodeAddr, name: &str) -> Result<()> {
-    duplicates::check_unique(&site.cluster.applications(), &site.nodes(), node, name)
+    decisions::duplicates::check_unique(&site.cluster.applications(), &site.nodes(), node, name)
 }

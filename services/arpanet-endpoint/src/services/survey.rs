@@ -7,20 +7,47 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
 use super::{Services, addresses, homes};
-use crate::decisions::occupants::Occupant;
+use crate::decisions::creation::{self, Plan};
+use crate::decisions::placed::Creation;
+use crate::decisions::placed::PlacedContainer;
 use crate::decisions::placement::Tie;
 use crate::decisions::request::ContainerRequest;
+use crate::decisions::survey::Predecessor;
 use crate::decisions::survey::{ResolvedTie, Survey};
 use crate::docker::{Container, Status};
 use crate::error::{Fault, Optional, Result};
-use crate::files::ProjectFiles;
-use crate::files::paths::PathLocation;
+use crate::files::{self, paths};
 use crate::images::{ClusterImage, missing_image, require, resolve};
+use crate::inventory::Found;
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Dependencies};
 use crate::networks::LocalNetwork;
+use crate::transport::Nodes;
 use crate::transport::Selection;
 use crate::volumes::VolumeLocation;
+use crate::volumes::location;
+
+/// A survey, with the connections that the creation of its container needs.
+#[derive(Debug)]
+pub(super) struct LiveSurvey {
+    pub(super) facts: Survey,
+    pub(super) nodes: Arc<Nodes>,
+    pub(super) image: ClusterImage,
+    pub(super) mounted_images: BTreeMap<String, ClusterImage>,
+    pub(super) volumes: Vec<VolumeLocation>,
+    pub(super) predecessor: Option<Found>,
+}
+
+impl LiveSurvey {
+    /// Calls [`creation::plan`]. The result avoids the nodes that have failed in earlier attempts.
+    pub(super) fn plan(&self, creations: &[Creation], key: &str) -> Result<Plan> {
+        let obstacles = self
+            .nodes
+            .iter()
+            .filter_map(|node| Some((node.address, self.image.obstacle(node)?)));
+        creation::plan(&self.facts, &obstacles.collect(), creations, key)
+    }
+}
 
 /// `image` is the result of an earlier lookup of its image.
 ///
@@ -30,12 +57,12 @@ pub(super) async fn take(
     services: &Services,
     request: &Arc<ContainerRequest>,
     image: Option<ClusterImage>,
-) -> Result<Survey> {
+) -> Result<LiveSurvey> {
     let (site, inventories) = (&*services.site, &*services.inventories);
     let (started, nodes, mounts) = (Instant::now(), site.nodes(), request.paths());
     let names = request.volumes().into_iter();
-    let volumes = Vec::from_iter(names.map(|name| VolumeLocation::find(inventories, name)));
-    let paths = Vec::from_iter(mounts.iter().map(|mount| PathLocation::find(site, mount)));
+    let volumes = Vec::from_iter(names.map(|name| location::find(inventories, name)));
+    let paths = Vec::from_iter(mounts.iter().map(|mount| paths::find(site, mount)));
     let find_predecessor = async { inventories.find(request.predecessor.as_ref()?).await.ok() };
     let find_image = async {
         match image {
@@ -45,10 +72,10 @@ pub(super) async fn take(
     };
     let infallible =
         async { tokio::join!(join_all(paths), find_predecessor, site.cluster.nodes()) };
-    let (image, (), occupants, volumes, ties, (paths, predecessor, statuses)) = tokio::try_join!(
+    let (image, (), placed_containers, volumes, ties, (paths, predecessor, statuses)) = tokio::try_join!(
         find_image,
         inventories.check_name_is_free(&request.name),
-        find_occupants(inventories, request),
+        find_placed(inventories, request),
         try_join_all(volumes),
         resolve_ties(inventories, &request.dependencies),
         async { Ok(infallible.await) },
@@ -63,66 +90,80 @@ pub(super) async fn take(
     let former_addresses = predecessor
         .as_ref()
         .map(|old| addresses::of_predecessor(site, old.container()));
-    Ok(Survey {
+    let facts = Survey {
         request: Arc::clone(request),
         entry: site.local.node,
         socket: site.config.socket.clone(),
-        started,
-        nodes,
+        started: started.into_std(),
+        nodes: nodes.snapshot(),
+        unreachable: image.unreachable.clone(),
         statuses: statuses?,
-        files: ProjectFiles::survey(site, request.labels(), mounts, has_new_volume).await,
+        files: files::survey::examine(site, request.labels(), mounts, has_new_volume).await,
         applications: site.cluster.applications(),
         removals: inventories.removals(),
-        occupants,
-        image,
-        mounted_images,
-        volumes,
+        placed_containers,
+        image: image.facts(),
+        mounted_images: mounted_images
+            .iter()
+            .map(|(name, image)| (name.clone(), image.facts()))
+            .collect(),
+        volumes: volumes.iter().map(VolumeLocation::snapshot).collect(),
         paths,
         cluster_networks: site.cluster_networks(&request.dependencies.networks),
         ties,
         former_addresses: former_addresses.unwrap_or_default(),
+        predecessor: predecessor.as_ref().map(|found| match found {
+            Found::Live(engine, inspected) => Predecessor::Live(engine.node, inspected.clone()),
+            Found::Lost(lost) => Predecessor::Lost(Box::new(lost.snapshot())),
+        }),
+    };
+    Ok(LiveSurvey {
+        facts,
+        nodes,
+        image,
+        mounted_images,
+        volumes,
         predecessor,
     })
 }
 
 /// Returns the containers of all nodes by their keys, with the home nodes after all handovers.
-async fn find_occupants(
+async fn find_placed(
     inventories: &Inventories,
     request: &ContainerRequest,
-) -> Result<BTreeMap<String, Occupant>> {
+) -> Result<BTreeMap<String, PlacedContainer>> {
     let (nodes, removals) = (inventories.site.nodes(), inventories.removals());
-    let known = Occupant::all(&nodes, &removals, |id| request.replaces(id)).into_iter();
-    let mut all = BTreeMap::from_iter(known.map(|occupant| (occupant.key.clone(), occupant)));
+    let known = PlacedContainer::all(&nodes, &removals, |id| request.replaces(id)).into_iter();
+    let mut all = BTreeMap::from_iter(known.map(|placed| (placed.key.clone(), placed)));
     // Engines are slow to list many containers, and only ports need their current state.
     let lists = match request.ports.is_empty() {
         true => Vec::new(),
         false => nodes.list(Selection::All).await?.found,
     };
     for (engine, list) in lists {
-        let known =
-            BTreeMap::from_iter(all.extract_if(.., |_, occupant| occupant.node == engine.node));
+        let known = BTreeMap::from_iter(all.extract_if(.., |_, placed| placed.node == engine.node));
         let exists = |listed: &&Container| !listed.is_unlisted() && !removals.covers(*listed);
         for listed in list.iter().filter(exists) {
-            let mut occupant =
-                Occupant::new(engine.node, listed.key(), listed.name(), listed.labels());
-            occupant.is_replaced = request.replaces(listed.id());
-            occupant.is_active = listed.status() != Status::Ended;
-            occupant.volumes.extend(
+            let mut placed =
+                PlacedContainer::new(engine.node, listed.key(), listed.name(), listed.labels());
+            placed.is_replaced = request.replaces(listed.id());
+            placed.is_active = listed.status() != Status::Ended;
+            placed.volumes.extend(
                 known
                     .get(listed.key())
                     .into_iter()
                     .flat_map(|old| old.volumes.clone()),
             );
-            if !occupant.group.is_empty() || known.contains_key(listed.key()) {
-                all.insert(occupant.key.clone(), occupant);
+            if !placed.group.is_empty() || known.contains_key(listed.key()) {
+                all.insert(placed.key.clone(), placed);
             }
         }
     }
-    let is_in_project = |other: &&mut Occupant| other.project == request.project;
-    for occupant in all.values_mut().filter(is_in_project) {
-        let current = |home| homes::current(&inventories.site.cluster, home, &occupant.key);
-        occupant.project_home = occupant.project_home.map(current);
-        occupant.port_home = occupant.port_home.map(current);
+    let is_in_project = |other: &&mut PlacedContainer| other.project == request.project;
+    for placed in all.values_mut().filter(is_in_project) {
+        let current = |home| homes::current(&inventories.site.cluster, home, &placed.key);
+        placed.project_home = placed.project_home.map(current);
+        placed.port_home = placed.port_home.map(current);
     }
     Ok(all)
 }

@@ -13,7 +13,7 @@ mod operations;
 pub(crate) mod peer;
 mod pool;
 pub(crate) mod proxy;
-mod query;
+
 mod reports;
 mod request;
 pub(crate) mod requests;
@@ -31,10 +31,9 @@ pub use self::host::EngineHost;
 pub(crate) use self::host::LocalHost;
 pub(crate) use self::locks::{ClusterLock, Hold, Lease, LocalLock, Lock, Tenure};
 pub(crate) use self::nodes::{Node, Nodes};
-pub(crate) use self::operations::{CALL_TIMEOUT, Parameters, RemovalOptions, Selection, Verb};
+pub(crate) use self::operations::{CALL_TIMEOUT, RemovalOptions, Selection, Verb};
 pub(crate) use self::peer::{Call, Change, Reply, Streamed, peer_requests};
 pub(crate) use self::pool::{Route, TUNNEL_PATH};
-pub(crate) use self::query::{Filters, Query};
 pub(crate) use self::reports::Reporter;
 pub(crate) use self::request::{ClientConnection, Request};
 pub(crate) use self::response::{Body, BodySender, JsonLines, PartWriter, Response};
@@ -42,3 +41,4 @@ pub(crate) use self::retry::{RETRY_INTERVAL, can_be_race, outlast_prunes, retry_
 pub(crate) use self::shared::SharedByName;
 pub use self::site::EndpointConfig;
 pub(crate) use self::site::{NodeSource, Site};
+pub(crate) use crate::docker::{Filters, Parameters, Query};

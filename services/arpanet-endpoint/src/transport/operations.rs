@@ -10,8 +10,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::peer::Reply;
 use super::retry::{RACE_INTERVAL, RACE_TIME};
-use super::{Change, Engine, Query, Request};
-use crate::docker::{ApiVersion, Container, Json, Settings, Status, Volume, labels};
+use super::{Change, Engine, Request};
+use crate::docker::Parameters;
+use crate::docker::{Container, Json, Settings, Status, Volume, labels};
 use crate::error::{Fault, Optional, Result};
 
 /// The limit for a call that does not wait for a container's program. A hung mount must not keep the lock of a service for ever.
@@ -19,25 +20,17 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The same for a call that can copy or delete the files of a volume.
 const FILES_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// The version and the parameters of a client's request, which its engine gets unchanged.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Parameters {
-    /// `None` selects the latest version of the engine.
-    pub(crate) version: Option<ApiVersion>,
-    pub(crate) query: Query,
-}
-
-impl Parameters {
-    pub(crate) fn of(request: &Request) -> Self {
-        Self {
-            version: request.version,
-            query: request.query.clone(),
+impl Request {
+    pub(crate) fn parameters(&self) -> Parameters {
+        Parameters {
+            version: self.version,
+            query: self.query.clone(),
         }
     }
 
-    pub(super) fn apply_to(&self, mut request: Request) -> Request {
-        (request.version, request.query) = (self.version, self.query.clone());
-        request
+    pub(super) fn with_parameters(mut self, parameters: &Parameters) -> Self {
+        (self.version, self.query) = (parameters.version, parameters.query.clone());
+        self
     }
 }
 
@@ -169,7 +162,7 @@ impl Engine {
         parameters: &Parameters,
         settings: &Settings,
     ) -> Result<Container> {
-        let request = parameters.apply_to(Request::post("/containers/create"));
+        let request = Request::post("/containers/create").with_parameters(parameters);
         let creation = self.json(request.param("name", name).json(settings));
         match self.within(FILES_TIMEOUT, creation).await {
             Err(error) if error.is_conflict() => Err(error.with_fault(Fault::NameInUse)),
@@ -183,7 +176,7 @@ impl Engine {
         container: &str,
         parameters: &Parameters,
     ) -> Result<Change> {
-        let request = parameters.apply_to(action(container, verb));
+        let request = action(container, verb).with_parameters(parameters);
         Change::read(self, self.call(request).await?).await
     }
 

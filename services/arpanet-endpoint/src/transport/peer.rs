@@ -216,11 +216,11 @@ impl Parameter for Vec<String> {
 /// The parameters of a client replace the whole query, so they must be the first part of a request.
 impl Parameter for Parameters {
     fn write(self, _: &str, request: Request) -> Request {
-        self.apply_to(request)
+        request.with_parameters(&self)
     }
 
     fn read(_: &str, request: &mut Request) -> Result<Self> {
-        Ok(Self::of(request))
+        Ok(request.parameters())
     }
 }
 

@@ -101,34 +101,8 @@ pub(crate) fn json_stream() -> (BodySender, Response) {
     (sender, with_json_body(StatusCode::OK, body))
 }
 
-/// The statuses by which Docker's API reports faults. The first row for a status decides what it means.
-const STATUSES: [(Fault, u16); 9] = [
-    (Fault::Invalid, 400),
-    (Fault::NotFound, 404),
-    (Fault::Conflict, 409),
-    (Fault::NameInUse, 409),
-    (Fault::Unsupported, 409),
-    (Fault::Internal, 500),
-    (Fault::Unavailable, 503),
-    (Fault::RegistryTimeout, 504),
-    (Fault::DiskFull, 507),
-];
 /// The field in which an endpoint gives another one the whole [`Error`]. Version 0.1.3 has only the status and the message.
 const TYPED_ERROR: &str = "arpanet2";
-
-impl Fault {
-    pub(crate) fn from_status(status: u16) -> Self {
-        let row = STATUSES.into_iter().find(|(_, own)| *own == status);
-        row.map_or(Self::Other(status), |(fault, _)| fault)
-    }
-
-    pub(crate) fn status(self) -> u16 {
-        match (self, STATUSES.into_iter().find(|(own, _)| *own == self)) {
-            (Self::Other(status), _) | (_, Some((_, status))) => status,
-            _ => 500,
-        }
-    }
-}
 
 /// Returns the response for an error, in the form of Docker's API.
 pub(crate) fn failure(error: &Error, is_for_peer: bool) -> Response {

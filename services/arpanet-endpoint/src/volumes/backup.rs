@@ -15,7 +15,6 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::VolumeLocation;
 use super::disk::{LocalVolume, Staging, discard_staged, users};
 use crate::docker::{Container, labels};
 use crate::error::{Error, Fault, Optional, Result};
@@ -24,6 +23,7 @@ use crate::keepers;
 use crate::transport::{
     Body, ClusterLock, Engine, LocalLock, Response, Site, Streamed, peer_requests, response,
 };
+use crate::volumes::location;
 
 peer_requests! {
     /// Returns the tar archive of a volume of the node.
@@ -73,7 +73,7 @@ async fn running_users(engine: &Engine, name: &str, must_write: bool) -> Result<
 
 pub(crate) async fn export(inventories: &Inventories, name: &str) -> Result<VolumeExport> {
     check_name(name)?;
-    let location = VolumeLocation::find(inventories, name).await?;
+    let location = location::find(inventories, name).await?;
     let Some((engine, _)) = location.copies.first() else {
         if location.requests.is_empty() {
             return Err(Error::not_found(format!("there is no volume {name}")).with_hint(LIST_HINT));
@@ -143,7 +143,7 @@ pub(crate) async fn import(
     });
     check_name(name)?;
     let _lock = site.lock(ClusterLock::Volume(name.to_owned())).await?;
-    let location = VolumeLocation::find(inventories, name).await?;
+    let location = location::find(inventories, name).await?;
     let nodes = site.nodes();
     if options.replace && location.copies.is_empty() && location.requests.is_empty() {
         let error = Error::not_found(format!("there is no volume {name} to replace"));
@@ -174,7 +174,7 @@ pub(crate) async fn import(
         imported => imported?,
     }
     engine.announce(&[]).await?;
-    location.remove_requests().await?;
+    location::remove_requests(&location).await?;
     Ok(engine.name.to_string())
 }
 

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -18,6 +17,7 @@ use crate::docker::{Container, Json, Labels, Volume, labels};
 use crate::error::{Error, Fault, Result};
 use crate::inventory::{Inventories, Owner};
 use crate::keepers;
+use crate::model::Disk;
 use crate::transport::{Body, BodySender, Engine, Selection, Site};
 
 /// The space that a copy must leave free, so that its containers can start.
@@ -228,67 +228,45 @@ impl<'a> Staging<'a> {
     }
 }
 
-/// The file system with an engine's volumes.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Disk {
-    /// The bytes that copies can use.
-    pub(crate) room: u64,
-    /// The number of free inodes, or `None` if the file system has no fixed number of them.
-    pub(crate) free_files: Option<u64>,
-    /// The engine's mapping of user ids. It is empty unless the owners of files on the host differ
-    /// from the users in containers.
-    pub(crate) user_mapping: String,
-    /// The bytes of the requested volumes.
-    pub(crate) volumes: BTreeMap<String, u64>,
+/// Measures the room on this node, and the volumes with these names.
+pub(crate) async fn measure(site: &Site, names: &[String]) -> Result<Disk> {
+    let info = site.local.get("/info").await?;
+    let root = host_path(site, &info["DockerRootDir"]).await?;
+    let path = root.join("volumes");
+    let space = spawn_blocking(move || rustix::fs::statvfs(path).ok()).await;
+    let space = (space.ok().flatten())
+        .ok_or_else(|| site.local.unreachable(&"its volumes have no directory"))?;
+    let mut options = info["SecurityOptions"].texts();
+    let mapping = options.find(|option| ["name=userns", "name=rootless"].contains(option));
+    // With `userns-remap`, the name of the engine's root directory consists of the ids to which
+    // the containers' root user is mapped.
+    let root_dir = info["DockerRootDir"].text();
+    let ids = root_dir.rsplit('/').next().unwrap_or_default();
+    let mut volumes = BTreeMap::new();
+    for name in names {
+        let usage = LocalVolume::open(site, name).await?.measure().await?;
+        volumes.insert(name.to_owned(), usage.bytes);
+    }
+    let available = space.f_bavail.saturating_mul(space.f_frsize);
+    let mapping = mapping.map(|option| format!("{option} {ids}"));
+    Ok(Disk {
+        room: available.saturating_sub(RESERVE_BYTES),
+        free_files: (space.f_files > 0).then_some(space.f_favail),
+        user_mapping: mapping.unwrap_or_default(),
+        volumes,
+    })
 }
 
-impl Disk {
-    pub(crate) async fn measure(site: &Site, names: &[String]) -> Result<Self> {
-        let info = site.local.get("/info").await?;
-        let root = host_path(site, &info["DockerRootDir"]).await?;
-        let path = root.join("volumes");
-        let space = spawn_blocking(move || rustix::fs::statvfs(path).ok()).await;
-        let space = (space.ok().flatten())
-            .ok_or_else(|| site.local.unreachable(&"its volumes have no directory"))?;
-        let mut options = info["SecurityOptions"].texts();
-        let mapping = options.find(|option| ["name=userns", "name=rootless"].contains(option));
-        // With `userns-remap`, the name of the engine's root directory consists of the ids to which
-        // the containers' root user is mapped.
-        let root_dir = info["DockerRootDir"].text();
-        let ids = root_dir.rsplit('/').next().unwrap_or_default();
-        let mut volumes = BTreeMap::new();
-        for name in names {
-            let usage = LocalVolume::open(site, name).await?.measure().await?;
-            volumes.insert(name.to_owned(), usage.bytes);
-        }
-        let available = space.f_bavail.saturating_mul(space.f_frsize);
-        let mapping = mapping.map(|option| format!("{option} {ids}"));
-        Ok(Self {
-            room: available.saturating_sub(RESERVE_BYTES),
-            free_files: (space.f_files > 0).then_some(space.f_favail),
-            user_mapping: mapping.unwrap_or_default(),
-            volumes,
-        })
-    }
-
-    /// Writes the engine's settings of containers and volumes to the disk.
-    pub(crate) async fn sync(site: &Site) -> Result<()> {
-        let info = site.local.get("/info").await?;
-        let root = host_path(site, &info["DockerRootDir"]).await?;
-        let paths = [root.join("volumes"), root];
-        let sync = move || paths.iter().try_for_each(|path| sync_file_system(path));
-        let result = spawn_blocking(sync).await;
-        let result = result.unwrap_or_else(|error| Err(error.into()));
-        result.map_err(|error| {
-            let node = &site.local.name;
-            Error::internal(format!("{node} could not write to its disk: {error}"))
-        })
-    }
-
-    /// Returns why copies do not fit into this room, as the end of a sentence about the node.
-    pub(crate) fn shortage(room: u64, needed: u64) -> Option<String> {
-        let (needed_mebibytes, room_mebibytes) = (needed.div_ceil(1 << 20), room >> 20);
-        (needed > room)
-            .then(|| format!("has disk space for only {room_mebibytes} of {needed_mebibytes} MiB"))
-    }
+/// Writes the engine's settings of containers and volumes to the disk.
+pub(crate) async fn sync(site: &Site) -> Result<()> {
+    let info = site.local.get("/info").await?;
+    let root = host_path(site, &info["DockerRootDir"]).await?;
+    let paths = [root.join("volumes"), root];
+    let sync = move || paths.iter().try_for_each(|path| sync_file_system(path));
+    let result = spawn_blocking(sync).await;
+    let result = result.unwrap_or_else(|error| Err(error.into()));
+    result.map_err(|error| {
+        let node = &site.local.name;
+        Error::internal(format!("{node} could not write to its disk: {error}"))
+    })
 }

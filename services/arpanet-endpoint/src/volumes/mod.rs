@@ -3,10 +3,10 @@
 pub(crate) mod backup;
 pub(crate) mod content;
 pub(crate) mod disk;
-mod location;
+pub(crate) mod location;
 mod pipe;
 pub(crate) mod removal;
 
 pub(crate) use self::content::Usage;
-pub(crate) use self::disk::Disk;
+
 pub(crate) use self::location::VolumeLocation;

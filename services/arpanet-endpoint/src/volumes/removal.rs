@@ -1,15 +1,15 @@
 //! Deletes a volume on the nodes that have it.
 
-use super::VolumeLocation;
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::transport::{ClusterLock, Node, Nodes, Selection};
+use crate::volumes::location;
 
 /// Returns false if no node has the volume. With `force`, engines ignore the errors of its driver.
 pub(crate) async fn remove(inventories: &Inventories, name: &str, force: bool) -> Result<bool> {
     let site = &inventories.site;
     let _lock = site.lock(ClusterLock::Volume(name.to_owned())).await?;
-    let location = VolumeLocation::find(inventories, name).await?;
+    let location = location::find(inventories, name).await?;
     if location.node().is_none() && !location.is_new() {
         check_unused(&site.nodes(), name).await?;
     }
@@ -17,7 +17,7 @@ pub(crate) async fn remove(inventories: &Inventories, name: &str, force: bool) -
         engine.delete_volume(name, force).await?;
         engine.announce(&[]).await?;
     }
-    location.remove_requests().await?;
+    location::remove_requests(&location).await?;
     Ok(!location.copies.is_empty() || !location.requests.is_empty())
 }
 

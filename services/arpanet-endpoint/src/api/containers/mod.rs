@@ -60,7 +60,7 @@ pub(super) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
             let body = request.take_json().await?;
             let creation = create::create(
                 Arc::clone(api),
-                Parameters::of(&request),
+                request.parameters(),
                 body,
                 Client::of(&request),
             );
@@ -126,7 +126,7 @@ async fn call(
     }
     let (site, inventories) = (&api.services.site, &api.services.inventories);
     let inspection = match action {
-        "json" => Parameters::of(&request),
+        "json" => request.parameters(),
         _ => Parameters::default(),
     };
     let is_reading = request.method == Method::GET || action == "exec";
@@ -193,7 +193,7 @@ async fn call(
 
 fn end_of(action: &str, request: &Request) -> Option<End> {
     match action {
-        "stop" => Some(End::Stop(Parameters::of(request))),
+        "stop" => Some(End::Stop(request.parameters())),
         "" if !request.query.is_true("link") => Some(End::Removal {
             is_forced: request.query.is_true("force"),
         }),
@@ -225,7 +225,7 @@ async fn call_live(
     mut request: Request,
 ) -> Result<Response> {
     let (site, inventories) = (&api.services.site, &api.services.inventories);
-    let (parameters, is_forced) = (Parameters::of(&request), request.query.is_true("force"));
+    let (parameters, is_forced) = (request.parameters(), request.query.is_true("force"));
     let (live, client) = (
         Inspected::new(inventories, engine, &container),
         Client::of(&request),

@@ -25,14 +25,12 @@ const HIDDEN_LABELS: [&str; 9] = [
 /// The start of the `User-Agent` of Ansible's `community.docker`, which can replace a container for each label that it has not set.
 const STRICT_CLIENT: &[u8] = b"ansible";
 
-impl OriginalRequest {
-    fn restore_mounts(&self, container: &mut Value) {
-        let all = container.get_mut("Mounts").and_then(Value::as_array_mut);
-        for mount in all.into_iter().flatten() {
-            let target = mounts::clean(mount["Destination"].text());
-            if let Some(source) = self.source(&target) {
-                mount["Source"] = mounts::clean(source).into();
-            }
+fn restore_mounts(request: &OriginalRequest, container: &mut Value) {
+    let all = container.get_mut("Mounts").and_then(Value::as_array_mut);
+    for mount in all.into_iter().flatten() {
+        let target = mounts::clean(mount["Destination"].text());
+        if let Some(source) = request.source(&target) {
+            mount["Source"] = mounts::clean(source).into();
         }
     }
 }
@@ -49,7 +47,7 @@ pub(crate) fn take_labels(all: &mut Value) -> Value {
 pub(super) fn restore_listed(container: &mut Value) {
     let text = take_labels(container.field_mut("Labels"));
     if let Ok(request) = serde_json::from_str::<OriginalRequest>(text.text()) {
-        request.restore_mounts(container);
+        restore_mounts(&request, container);
         if let Some(name) = request
             .image
             .filter(|_| container["Image"].text().starts_with(TAG_PREFIX))
@@ -74,7 +72,7 @@ pub(super) async fn restore_inspected(engine: &Engine, container: &mut Value, he
     if image.unwrap_or_default()["Config"]["Labels"][labels::REQUEST] == text {
         return;
     }
-    request.restore_mounts(container);
+    restore_mounts(&request, container);
     if let Some(name) = request.image.as_deref() {
         *container.field_mut("Config").field_mut("Image") = name.into();
     }

@@ -11,6 +11,7 @@ use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::VolumeSummary;
 use crate::transport::{ClusterLock, Node, Request, Response, proxy, response};
+use crate::volumes::location;
 use crate::volumes::{VolumeLocation, removal};
 
 /// Handles `/volumes/PATH`.
@@ -55,7 +56,7 @@ fn present_lost(volume: &VolumeSummary, node: &Node) -> Value {
 /// Compose inspects all volumes of a project, even to repair a service that uses none. A volume of
 /// an unreachable node must therefore still be reported as existing.
 async fn inspect(inventories: &Inventories, name: &str) -> Result<Response> {
-    let volume = match VolumeLocation::find_even_if_moving(inventories, name).await {
+    let volume = match location::find_even_if_moving(inventories, name).await {
         Ok(location) => shown(location),
         Err(error) if error.is_unavailable() => {
             let nodes = inventories.site.nodes();
@@ -78,8 +79,7 @@ async fn create(inventories: &Inventories, mut request: Request) -> Result<Respo
     let name = body.field("Name").text().to_owned();
     let _lock = site.lock(ClusterLock::Volume(name.clone())).await?;
     if !name.is_empty()
-        && let Some(existing) =
-            shown(VolumeLocation::find_even_if_moving(inventories, &name).await?)
+        && let Some(existing) = shown(location::find_even_if_moving(inventories, &name).await?)
     {
         return Ok(response::json(StatusCode::CREATED, &existing));
     }

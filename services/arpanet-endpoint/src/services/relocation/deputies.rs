@@ -34,7 +34,7 @@ const MAX_OBSTACLE_CHARACTERS: usize = 200;
 
 /// The facts after whose change all containers are checked at once.
 #[derive(Debug, Default, PartialEq)]
-struct Circumstances {
+struct CheckTriggers {
     settings: FailoverSettings,
     /// For each member, whether it is up and whether it is drained, and its engine.
     members: BTreeMap<NodeAddr, (bool, bool, Option<EngineInfo>)>,
@@ -75,7 +75,7 @@ struct Check {
 /// Maintains the [`Protection`] of this node's containers. While nothing changes, it sends no request.
 #[derive(Debug, Default)]
 pub(crate) struct Deputies {
-    circumstances: Circumstances,
+    triggers: CheckTriggers,
     surroundings: Arc<Surroundings>,
     /// When the surroundings were read, and the ids of this node's containers at that time.
     surveyed: Option<(Instant, BTreeSet<String>)>,
@@ -94,11 +94,11 @@ impl Duty for Deputies {
                 (node.engine.is_some(), is_drained, node.info().cloned()),
             )
         };
-        let current = Circumstances {
+        let current = CheckTriggers {
             settings: site.cluster.failover_settings(),
             members: nodes.iter().map(state).collect(),
         };
-        let has_changed = std::mem::replace(&mut self.circumstances, current) != self.circumstances;
+        let has_changed = std::mem::replace(&mut self.triggers, current) != self.triggers;
         let touched = std::mem::take(&mut inventories.touched.lock().containers);
         self.checks.retain(|id, check| {
             check

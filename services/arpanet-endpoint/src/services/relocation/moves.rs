@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::survey;
 use super::transfer::{BeginTransfer, Started};
 use crate::decisions::fit::Host;
-use crate::decisions::moves::{Move, Planner, Resident};
+use crate::decisions::moves::{Move, MoveCandidate, Planner};
 use crate::docker::PENDING_SUFFIX;
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
@@ -90,8 +90,8 @@ pub(crate) async fn move_containers(
         }
         _ => return Err(Error::invalid("this version does not know that goal")),
     }
-    let is_selected = |node, resident: &Resident| {
-        (Some(node) == evacuated && !resident.is_global) || named.contains(&resident.id)
+    let is_selected = |node, movable: &MoveCandidate| {
+        (Some(node) == evacuated && !movable.is_global) || named.contains(&movable.id)
     };
     if with_volumes {
         survey::measure_disks(inventories, &mut hosts, is_selected).await?;
@@ -104,8 +104,8 @@ pub(crate) async fn move_containers(
     }
     let mut jobs = Vec::new();
     for planned in &planner.moves {
-        for resident in &planned.party {
-            let _ = events.send(describe(planned, resident));
+        for movable in &planned.party {
+            let _ = events.send(describe(planned, movable));
         }
         jobs.extend(Job::new(planned).filter(|_| !request.dry_run));
     }
@@ -167,31 +167,31 @@ fn mebibytes(bytes: u64) -> u64 {
     bytes.div_ceil(1 << 20)
 }
 
-fn describe(planned: &Move<'_>, resident: &Resident) -> MoveEvent {
+fn describe(planned: &Move<'_>, movable: &MoveCandidate) -> MoveEvent {
     let to = match &planned.to {
         Ok(to) => Some(to.name.clone()),
-        Err(reason) => return refusal(&resident.name, &planned.from.name, reason),
+        Err(reason) => return refusal(&movable.name, &planned.from.name, reason),
     };
-    let order = match (resident.is_running, planned.starts_first) {
+    let order = match (movable.is_running, planned.starts_first) {
         (false, _) => "stays stopped",
         (true, true) => "starts first",
         (true, false) => "stops first",
     };
     let mut clauses = vec![order.to_owned()];
     match planned.party[0] {
-        first if first.id != resident.id => clauses.push(format!("together with {}", first.name)),
+        first if first.id != movable.id => clauses.push(format!("together with {}", first.name)),
         _ if planned.party.iter().all(|member| member.volumes.is_empty()) => {}
         _ => clauses.push(format!("with {} MiB of volumes", mebibytes(planned.bytes))),
     }
-    clauses.extend(resident.has_hook.then(|| format!("and {HOOK_WARNING}")));
-    let (name, from) = (resident.name.clone(), planned.from.name.clone());
+    clauses.extend(movable.has_hook.then(|| format!("and {HOOK_WARNING}")));
+    let (name, from) = (movable.name.clone(), planned.from.name.clone());
     MoveEvent::new(name, from, to, MoveState::Planned, Some(clauses.join(", ")))
 }
 
 /// A planned move of containers that share volumes or namespaces, or of a single one.
 struct Job {
     /// Each container, with the event of its plan.
-    party: Vec<(Resident, MoveEvent)>,
+    party: Vec<(MoveCandidate, MoveEvent)>,
     from: NodeAddr,
     to: NodeAddr,
     starts_first: bool,
@@ -202,7 +202,7 @@ struct Job {
 impl Job {
     /// Returns `None` for a refused move.
     fn new(planned: &Move<'_>) -> Option<Self> {
-        let with_plan = |resident: &&Resident| ((*resident).clone(), describe(planned, resident));
+        let with_plan = |movable: &&MoveCandidate| ((*movable).clone(), describe(planned, movable));
         Some(Self {
             to: planned.to.as_ref().ok()?.address,
             party: planned.party.iter().map(with_plan).collect(),
@@ -227,12 +227,12 @@ impl Job {
             let detail = format!("{copied} of {} MiB", mebibytes(self.bytes));
             report(first_plan, MoveState::Copying, Some(detail), None);
         };
-        let result = match self.party.iter().any(|(resident, _)| resident.has_volumes) {
+        let result = match self.party.iter().any(|(movable, _)| movable.has_volumes) {
             true => self.transfer(&inventories.site, progress).await,
             false => self.replace(inventories, &first.id).await,
         };
-        for (resident, plan) in &self.party {
-            let warning = resident.has_hook.then(|| HOOK_WARNING.to_owned());
+        for (movable, plan) in &self.party {
+            let warning = movable.has_hook.then(|| HOOK_WARNING.to_owned());
             match result.clone() {
                 Ok(()) => report(plan, MoveState::Moved, warning, None),
                 Err(error) => report(plan, MoveState::Failed, Some(error.message), error.hint),
@@ -272,7 +272,7 @@ impl Job {
     async fn transfer(&self, site: &Site, progress: impl FnMut(u64)) -> Result<()> {
         let [source, target] = &self.engines(site)?;
         let (from, to) = (&source.name, &target.name);
-        let ids = Vec::from_iter(self.party.iter().map(|(resident, _)| resident.id.clone()));
+        let ids = Vec::from_iter(self.party.iter().map(|(movable, _)| movable.id.clone()));
         let begin = BeginTransfer::with(target.node, ids);
         let started: Started = match source.follow(begin, progress).await {
             Err(error) if error.is_unavailable() => {

@@ -8,20 +8,20 @@ use futures_util::future::try_join_all;
 
 use super::transfer::MeasureDisk;
 use crate::decisions::fit::Host;
-use crate::decisions::moves::Resident;
-use crate::decisions::occupants::Occupant;
+use crate::decisions::moves::MoveCandidate;
+use crate::decisions::placed::PlacedContainer;
 use crate::decisions::placement::Candidate;
 use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
-use crate::services::recipe::ListResidents;
+use crate::services::recipe::ListMoveCandidates;
 use crate::transport::{Node, Site};
 
 /// Returns all members as the targets of moves and as deputies.
 pub(crate) async fn hosts(inventories: &Inventories) -> Result<Vec<Host>> {
     let statuses = inventories.site.cluster.nodes().await?;
     let nodes = inventories.site.nodes();
-    let occupants = Occupant::all(&nodes, &inventories.removals(), |_| false);
-    let mut hosts = Host::all(&nodes, &statuses, &occupants, &[]);
+    let placed_containers = PlacedContainer::all(&nodes, &inventories.removals(), |_| false);
+    let mut hosts = Host::all(&nodes, &statuses, &placed_containers, &[]);
     Host::adapt_to_successors(&mut hosts, &nodes);
     Ok(hosts)
 }
@@ -35,17 +35,19 @@ pub(super) async fn take(inventories: &Inventories, with_volumes: bool) -> Resul
             format!("containers cannot move while {name} has an earlier version of arpanet2");
         return Err(Error::conflict(message).with_hint(format!("run arpanet2 upgrade on {name}")));
     }
-    let answers = nodes.ask_each(ListResidents::with(with_volumes)).await?;
+    let answers = nodes
+        .ask_each(ListMoveCandidates::with(with_volumes))
+        .await?;
     let lists = answers.found.into_iter();
     let mut lists = BTreeMap::from_iter(lists.map(|(engine, list)| (engine.node, list)));
     let mut hosts = hosts(inventories).await?;
     for host in &mut hosts {
         match lists.remove(&host.candidate.address) {
-            Some(residents) => host.residents = residents,
+            Some(move_candidates) => host.move_candidates = move_candidates,
             None => exclude(host, "does not respond"),
         }
-        for resident in &mut host.residents {
-            resident.demands.architecture =
+        for movable in &mut host.move_candidates {
+            movable.demands.architecture =
                 host.info.iter().map(|info| &*info.architecture).collect();
         }
     }
@@ -87,7 +89,8 @@ pub(super) fn check_source(
     node: NodeAddr,
 ) -> Result<()> {
     let (host, nodes) = (find_host(hosts, node)?, inventories.site.nodes());
-    let is_lost = |node: &&Node| host.residents.is_empty() && !inventories.lost_on(node).is_empty();
+    let is_lost =
+        |node: &&Node| host.move_candidates.is_empty() && !inventories.lost_on(node).is_empty();
     let Some(source @ Node { name, .. }) = nodes.get(node).filter(is_lost) else {
         return Ok(());
     };
@@ -113,7 +116,7 @@ pub(super) async fn select(
     };
     let id = found.container().id().to_owned();
     let host = find_host(hosts, found.into_engine()?.node)?;
-    match host.residents.iter().any(|resident| resident.id == id) {
+    match host.move_candidates.iter().any(|movable| movable.id == id) {
         true => Ok(id),
         false => Err(Error::conflict(format!(
             "{reference} cannot move, because it was not created through the cluster endpoint"
@@ -126,14 +129,14 @@ pub(super) async fn select(
 pub(super) async fn measure_disks(
     inventories: &Inventories,
     hosts: &mut [Host],
-    is_selected: impl Fn(NodeAddr, &Resident) -> bool,
+    is_selected: impl Fn(NodeAddr, &MoveCandidate) -> bool,
 ) -> Result<()> {
     let (nodes, mut requests) = (inventories.site.nodes(), Vec::new());
     for host in hosts {
         let node = host.candidate.address;
-        let residents = host.residents.iter();
-        let selected = residents.filter(|resident| is_selected(node, resident));
-        let parties = selected.map(|resident| host.party(resident));
+        let move_candidates = host.move_candidates.iter();
+        let selected = move_candidates.filter(|movable| is_selected(node, movable));
+        let parties = selected.map(|movable| host.party(movable));
         let movable = parties.filter(|party| party.iter().all(|member| member.obstacle.is_none()));
         let names =
             BTreeSet::from_iter(movable.flatten().flat_map(|member| member.volumes.clone()));

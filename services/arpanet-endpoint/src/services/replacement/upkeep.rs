@@ -41,14 +41,14 @@ pub(crate) struct Upkeep {
 /// An attempt to continue a deploy that has ended. Without a change, another one would end in the same way.
 #[derive(Debug)]
 struct Attempt {
-    circumstances: Circumstances,
+    snapshot: ServiceSnapshot,
     failed_at: Option<Instant>,
 }
 
 /// What the inventories show of a service, and whether this node has a majority.
-type Circumstances = (Vec<Member>, bool);
+type ServiceSnapshot = (Vec<Member>, bool);
 
-fn circumstances(site: &Site, service: &ServiceId) -> Circumstances {
+fn take_snapshot(site: &Site, service: &ServiceId) -> ServiceSnapshot {
     let mut members = Vec::new();
     for node in site.nodes().iter() {
         let responds = node.engine.is_some() && node.is(EngineInfo::responds);
@@ -64,7 +64,7 @@ fn circumstances(site: &Site, service: &ServiceId) -> Circumstances {
 }
 
 /// Whether the engines must be asked. Most of the time, a deploy only waits for its client.
-fn can_need_step((members, _): &Circumstances) -> bool {
+fn can_need_step((members, _): &ServiceSnapshot) -> bool {
     let situation = Situation {
         members,
         requested: None,
@@ -157,9 +157,9 @@ fn resume(inventories: &Arc<Inventories>, service: &ServiceId, last: &Arc<Mutex<
     let Ok(lock) = site.mutex(LocalLock::Resumption(service)).try_lock_owned() else {
         return;
     };
-    let current = circumstances(site, service);
+    let current = take_snapshot(site, service);
     let is_futile = |last: &Attempt| {
-        last.circumstances == current
+        last.snapshot == current
             && last
                 .failed_at
                 .is_none_or(|time| time.elapsed() < RETRY_INTERVAL)
@@ -172,21 +172,21 @@ fn resume(inventories: &Arc<Inventories>, service: &ServiceId, last: &Arc<Mutex<
         let run = async {
             let mut driver = Driver::lock(&shared, service.clone()).await?;
             // The holder of the lock has usually ended the deploy.
-            let circumstances = circumstances(&shared.site, &service);
-            if can_need_step(&circumstances) {
+            let snapshot = take_snapshot(&shared.site, &service);
+            if can_need_step(&snapshot) {
                 driver.run(None).await?;
             }
-            Ok::<_, Error>(circumstances)
+            Ok::<_, Error>(snapshot)
         };
-        let (circumstances, failed_at) = match run.await {
-            Ok(circumstances) => (circumstances, None),
+        let (snapshot, failed_at) = match run.await {
+            Ok(snapshot) => (snapshot, None),
             Err(error) => {
                 tracing::debug!(%error, %service, "could not continue a deploy");
                 (current, Some(Instant::now()))
             }
         };
         *last.lock() = Some(Attempt {
-            circumstances,
+            snapshot,
             failed_at,
         });
         drop(lock);

@@ -20,10 +20,10 @@ use serde::{Deserialize, Serialize};
 use crate::docker::Volume;
 use crate::error::Result;
 use crate::inventory::{Inventories, StoredState};
+use crate::model::Disk;
 use crate::model::Transfer;
 use crate::services::recipe::Arrival;
 use crate::transport::{Streamed, peer_requests};
-use crate::volumes::Disk;
 
 peer_requests! {
     /// Returns the free space for volumes, and the sizes of these ones.

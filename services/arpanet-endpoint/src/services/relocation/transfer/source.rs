@@ -11,6 +11,7 @@ use super::{BeginTransfer, Fetch, Install, MeasureDisk, Reservation, Reserve, Sh
 use crate::docker::{Container, labels};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
+use crate::model::Disk;
 use crate::model::{AnyContainer, Transfer};
 use crate::services::recipe::{Arrival, Package, Recipe};
 use crate::services::removals::STUCK_TIME;
@@ -19,8 +20,10 @@ use crate::transport::store::{self, Stored};
 use crate::transport::{
     ClusterLock, Engine, RemovalOptions, Reporter, Site, Streamed, outlast_prunes,
 };
+
 use crate::volumes::disk::{self, LocalVolume};
-use crate::volumes::{Disk, Usage, VolumeLocation, backup};
+use crate::volumes::location;
+use crate::volumes::{Usage, backup};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time without an answer of the target, the client gets an error. The transfer continues.
@@ -229,7 +232,7 @@ impl Departure {
         let locks = transfer.volumes.iter().cloned().map(ClusterLock::Volume);
         let lease = site.lock_all(locks.collect()).await?;
         for name in &transfer.volumes {
-            VolumeLocation::find(inventories, name).await?;
+            location::find(inventories, name).await?;
         }
         self.check_users(site, true).await?;
         self.save(site).await?;
@@ -279,7 +282,7 @@ impl Departure {
         for Recipe { id, .. } in self.recipes() {
             unless_removed(engine, id, engine.set_restart_policy(id, None).await).await?;
         }
-        Disk::sync(site).await?;
+        disk::sync(site).await?;
         self.check_unchanged(site).await?;
         self.phase = Phase::Committed;
         let saved = self.save(site).await;
@@ -431,7 +434,7 @@ impl Departure {
             }
         }
         // The restart policies must outlast the intent.
-        let _ = Disk::sync(site).await;
+        let _ = disk::sync(site).await;
         Ok(failed)
     }
 
@@ -472,7 +475,7 @@ impl Departure {
             engine.remove_volume(name).await?;
         }
         // After a power cut, the volumes must not return without the intent.
-        Disk::sync(site).await
+        disk::sync(site).await
     }
 }
 
@@ -481,7 +484,7 @@ async fn check_target(
     target: &Engine,
     usages: &BTreeMap<String, Usage>,
 ) -> Result<()> {
-    let own = Disk::measure(&inventories.site, &[]).await?;
+    let own = disk::measure(&inventories.site, &[]).await?;
     let other = target.ask(MeasureDisk::with([])).await?;
     let total = |field: fn(&Usage) -> u64| usages.values().map(field).sum::<u64>();
     let files = total(|usage| usage.files);

@@ -19,7 +19,7 @@ use crate::services::successor::Successor;
 use crate::services::{Services, addresses, spares, start};
 use crate::transport::requests::Refresh;
 use crate::transport::{LocalLock, RemovalOptions, Reporter, Site, Streamed, retry_if_missing};
-use crate::volumes::Disk;
+
 use crate::volumes::disk::{self, LocalVolume, Staging, staging_name};
 
 /// The file beside the data of a verified copy, until the receipt. It has the id of the transfer.
@@ -183,7 +183,7 @@ async fn accept(services: &Services, shipment: Shipment) -> Result<()> {
         };
         ids.push(retry_if_missing(rename).await?);
     }
-    Disk::sync(site).await?;
+    disk::sync(site).await?;
     // A node that knows the receipt must know the volumes and the containers.
     site.local.ask(Refresh::with(ids, false, false)).await?;
     let publish = |state: &mut StoredState| {
@@ -250,7 +250,7 @@ async fn undo(inventories: &Inventories, transfer: &Transfer) -> Result<()> {
             volume.remove().await?;
         }
     }
-    Disk::sync(site).await
+    disk::sync(site).await
 }
 
 /// Starts the containers of a transfer with a receipt, and removes its traces.

@@ -1,0 +1,292 @@
+//! Decides on which node a container is created, and what must happen before and after that.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+use arpanet_core::replacement::Suffix;
+use arpanet_core::{ErrorKind, NodeAddr, label};
+
+use super::duplicates;
+use super::fit::{ASSUMED_MEMORY_BYTES, Demands, Host};
+use super::overlap::Succession;
+use super::placed::{self, Creation, PlacedContainer};
+use super::placement::{Candidate, Needs, Placement, place};
+use super::privileges::{warn_about_address, warn_about_mounts};
+use super::publication::Publication;
+use super::rewrite::Rewrite;
+use super::survey::Predecessor;
+use super::survey::Survey;
+use super::ties::Ties;
+use super::{global, ownership};
+use crate::docker::{Settings, Volume, is_anonymous};
+use crate::error::Result;
+use crate::model::CopiedFiles;
+use crate::model::VolumeLocation;
+use crate::model::{DataKind, Generation, Order, Stamp, data_of, policy};
+
+#[derive(Debug)]
+pub struct Plan {
+    /// The new container, with its node.
+    pub placed: PlacedContainer,
+    /// It differs from the requested one for a further replica that starts during a deploy.
+    pub name: String,
+    pub settings: Settings,
+    /// The files that its node must copy first.
+    pub files: Option<CopiedFiles>,
+    /// The volumes that its node must create first.
+    pub volumes: Vec<Volume>,
+    /// Whether it needs protection from a prune until its start, because it replaces a container that runs.
+    pub is_kept: bool,
+    /// Whether all nodes must know its data or itself before the client continues. Otherwise, a failure of its host could hide that,
+    /// and the next list of its project could lack it.
+    pub is_announced: bool,
+    /// The id of its predecessor, if that is lost and has no data. The client can remove it.
+    pub lost_predecessor: Option<String>,
+    pub warnings: Vec<String>,
+}
+
+impl Plan {
+    /// Returns the container's name without the marks of a replacement.
+    pub fn replica(&self) -> &str {
+        &self.placed.name
+    }
+
+    pub fn order(&self) -> Order {
+        let generation = Generation::of(self.settings.labels());
+        generation.unwrap_or_default().order
+    }
+}
+
+/// Plans a container that gets this [key](crate::model::AnyContainer::key). `obstacles` states why nodes cannot get its image.
+///
+/// # Errors
+/// If no node fits, or the container would not get its data.
+pub fn plan(
+    survey: &Survey,
+    obstacles: &BTreeMap<NodeAddr, String>,
+    creations: &[Creation],
+    key: &str,
+) -> Result<Plan> {
+    let request = &survey.request;
+    let lost_predecessor = check_predecessor(survey)?;
+    ownership::check(survey)?;
+    check_no_second_writer(survey)?;
+    let global = global::label_of_original(survey, key)?;
+    let placed_containers = placed::with_creations(survey, creations);
+    let hosts = describe_hosts(survey, obstacles, &placed_containers, creations);
+    let candidates = Vec::from_iter(hosts.iter().map(|host| host.candidate.clone()));
+    let publication = Publication::new(survey, &placed_containers)?;
+    let succession = Succession::decide(survey, &publication)?;
+    let generation = succession.generation;
+    let ties = Ties::find(survey, &publication, &candidates)?;
+    let needs = Needs {
+        constraint: request.constraint.clone(),
+        ties: ties.all.clone(),
+        preferences: ties.preferences(publication.home, &hosts, &placed_containers),
+        memory: request.settings.memory().max(ASSUMED_MEMORY_BYTES),
+    };
+    let Placement { node, reason } =
+        place(&needs, &candidates).map_err(|error| match ties.remedy() {
+            Some(hint) if error.kind() == ErrorKind::Conflict => error.with_hint(hint),
+            _ => error,
+        })?;
+    let node_name = survey.nodes.name(node);
+    let ports = publication.plan(
+        node,
+        key,
+        generation.is_some_and(|own| !own.order.stops_first()),
+    )?;
+    let files = (node != survey.entry && !ties.copies.is_empty()).then(|| CopiedFiles {
+        id: key.to_owned(),
+        source: survey.entry,
+        originals: ties.copies.clone(),
+    });
+    let rewrite = Rewrite {
+        survey,
+        target: node,
+        bindings: ports.bindings,
+        files: files.as_ref(),
+        volumes: &ties.volumes,
+    };
+    let settings = rewrite.apply(Stamp {
+        key: key.to_owned(),
+        replica: request.shown_name().to_owned(),
+        node: node_name.clone(),
+        reason,
+        group: request.group.clone(),
+        project_home: (!request.project.is_empty()).then_some(publication.project_home),
+        generation,
+        global,
+        caller: request.caller.clone(),
+        sidecars: request.sidecars.clone(),
+        former_addresses: survey.former_addresses.clone(),
+        published: ports.published,
+        bound: ports.bound,
+        ..Stamp::default()
+    });
+    let mut placed = PlacedContainer::new(node, key, request.shown_name(), settings.labels());
+    let volumes = &ties.volumes;
+    let names = volumes.iter().map(|volume| volume.name.clone());
+    placed.volumes = names.filter(|name| !is_anonymous(name)).collect();
+
+    // Compose shows only one warning for each container, so the first one has all clauses.
+    let mut clauses = Vec::new();
+    if survey.nodes.engines().count() > 1 && !ties.causes.is_empty() {
+        let causes = ties.causes.join(", and it ");
+        clauses.push(format!("runs on {node_name}, because it {causes}"));
+    }
+    clauses.extend(ports.warnings.into_iter().chain(succession.warning));
+    clauses.extend(global::suggest_label(survey));
+    clauses.extend(warn_about_address(request));
+    clauses.extend(warn_about_mounts(survey, node));
+    clauses.extend(warn_about_memory(survey, &candidates, node));
+    clauses.extend(warn_about_missing_check(survey));
+    clauses.extend(suggest_group(survey, &placed, &placed_containers));
+    let warning = (!clauses.is_empty())
+        .then(|| format!("{} {}", request.shown_name(), clauses.join(". It ")));
+
+    let is_kept = generation.is_some()
+        || (survey.live_predecessor()).is_some_and(|(_, old)| old.is_running());
+    let data_warning = warn_about_new_data(survey, &ties);
+    let has_new_data = volumes.iter().any(|volume| volume.is_new())
+        || survey.paths.iter().any(|path| path.is_writable);
+
+    Ok(Plan {
+        placed,
+        name: match generation.is_some() && request.predecessor.is_none() {
+            true => Suffix::Next.append(&request.name, key),
+            false => request.name.clone(),
+        },
+        settings,
+        files,
+        volumes: Vec::from_iter(volumes.iter().filter_map(|volume| volume.missing_on(node))),
+        is_kept,
+        is_announced: is_kept || has_new_data || request.is_global() || !request.project.is_empty(),
+        lost_predecessor,
+        warnings: warning.into_iter().chain(data_warning).collect(),
+    })
+}
+
+/// Returns all nodes, each with its obstacle for this container, and with its number of the container's replicas.
+fn describe_hosts(
+    survey: &Survey,
+    obstacles: &BTreeMap<NodeAddr, String>,
+    placed_containers: &[PlacedContainer],
+    creations: &[Creation],
+) -> Vec<Host> {
+    let request = &survey.request;
+    let recent = Vec::from_iter(creations.iter().map(|creation| creation.placed.node));
+    let mut hosts = Host::all(&survey.nodes, &survey.statuses, placed_containers, &recent);
+    // The replicas of a service that is no longer tied are all placed again, so those of the earlier version do not count.
+    let (is_freed, demands) = (survey.is_freed(), Demands::of_request(request));
+    let is_instance = |other: &&PlacedContainer| {
+        other.group == request.group
+            && !other.is_replaced
+            && (!is_freed || other.config_hash == request.config_hash())
+    };
+    let instances = Vec::from_iter(placed_containers.iter().filter(is_instance));
+    for (host, node) in hosts.iter_mut().zip(survey.nodes.iter()) {
+        host.candidate.obstacle = match survey.is_unreachable(node.address) {
+            true => Some(node.absence().to_owned()),
+            false => (host.exclusion(&demands)).or_else(|| obstacles.get(&node.address).cloned()),
+        };
+        let here = instances.iter().filter(|other| other.node == node.address);
+        host.candidate.instances = here.count();
+        // The entry node gets the project's containers with paths in any case.
+        host.candidate.containers +=
+            usize::from(node.address == survey.entry && !request.project.is_empty());
+    }
+    hosts
+}
+
+/// Fails if the predecessor has a duplicate, or is lost with its data. Returns the id of another lost one.
+fn check_predecessor(survey: &Survey) -> Result<Option<String>> {
+    if let Some((node, old)) = survey.live_predecessor() {
+        duplicates::check_unique(&survey.applications, &survey.nodes, node, old.name())?;
+    }
+    let Some(Predecessor::Lost(lost)) = &survey.predecessor else {
+        return Ok(None);
+    };
+    let is_given_up = survey.request.is_disposable() && lost.summary.has_only_anonymous_volumes();
+    match (lost.summary.data.is_none() || is_given_up) && !lost.is_on_hidden_node() {
+        true => Ok(Some(lost.summary.id.clone())),
+        false => Err(lost.unreachable()),
+    }
+}
+
+/// A container that was removed while its node is unreachable can still write to a volume of a file server.
+fn check_no_second_writer(survey: &Survey) -> Result<()> {
+    let volumes = survey.request.volumes();
+    for node in survey.unreachable_nodes() {
+        let running = node.containers().filter(|old| old.is_running);
+        for old in running.filter(|old| survey.removals.covers(*old)) {
+            if let Some(name) = (volumes.iter()).find(|name| old.has_data(DataKind::Volume, name)) {
+                let user = &old.name;
+                let subject =
+                    format!("the removed container {user} can still use the volume {name}");
+                return Err(node.unreachable(&subject));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The members of a replicated store would otherwise share a host. In a deploy, only the last of them by name gets this warning.
+fn suggest_group(
+    survey: &Survey,
+    new: &PlacedContainer,
+    placed_containers: &[PlacedContainer],
+) -> Option<String> {
+    let similar = placed_containers
+        .iter()
+        .filter(|other| other.resembles(new));
+    let services = BTreeSet::from_iter(similar.map(|other| &other.group));
+    let is_last =
+        survey.predecessor.is_none() || services.last().is_some_and(|last| **last < new.group);
+    let is_useful = survey.nodes.engines().count() > 1 && !survey.request.is_in_group();
+    let (others, name) = (services.len(), label::GROUP);
+    (others >= 2 && is_last && is_useful).then(|| {
+        format!("has the image of {others} other services with their own volumes; if they replicate each other, the label {name}=NAME keeps them on different hosts, and replaces them one at a time")
+    })
+}
+
+fn warn_about_memory(survey: &Survey, candidates: &[Candidate], node: NodeAddr) -> Option<String> {
+    let chosen = candidates.iter().find(|other| other.address == node)?;
+    let name = &chosen.name;
+    let is_known = candidates.iter().any(|other| other.free_memory > 0);
+    let needed = survey.request.settings.memory() >> 20;
+    let free = chosen.free_memory >> 20;
+    (free < needed && is_known)
+        .then(|| format!("can use {needed} MiB of memory, and {name} has only {free} MiB left"))
+}
+
+fn warn_about_missing_check(survey: &Survey) -> Option<String> {
+    let (request, image) = (&survey.request, &survey.image);
+    let is_restarted = matches!(policy::restart_delay(request.labels()), Ok(Some(_)))
+        && !request.labels().is_command();
+    let has_check = image.has_engine_check_with(&request.settings)
+        || request.labels().is_set(label::CHECK)
+        || image.has_label(label::CHECK);
+    let (name, check) = (label::UNHEALTHY, label::CHECK);
+    (is_restarted && !has_check).then(|| {
+        format!(
+            "has the label {name}, which has no effect without a healthcheck or the label {check}"
+        )
+    })
+}
+
+/// Both sides of a partition accept commands, so an unreachable node can have created the same data.
+fn warn_about_new_data(survey: &Survey, ties: &Ties<'_>) -> Option<String> {
+    let request = &survey.request;
+    let absent = &survey.unreachable_nodes().next()?.name;
+    let mut mounts = survey.image.mounts_with(&request.settings);
+    mounts.retain(|mount| {
+        let is_existing = |volume: &VolumeLocation| volume.name == mount.source && !volume.is_new();
+        !survey.volumes.iter().any(is_existing) && !ties.path_homes.contains_key(&*mount.source)
+    });
+    let (data, name) = (data_of(&mounts, request.labels()), request.shown_name());
+    let data = data.first()?;
+    Some(format!(
+        "{data} of {name} is new; {absent} is unreachable, and can have created its own meanwhile"
+    ))
+}

@@ -1,0 +1,295 @@
+//! The one rule for where a container may run, and for which of those nodes is best. Creations, moves and deputies all use it.
+//!
+//! A further constraint needs a field of [`Demands`], and a clause in [`Host::exclusion`].
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use arpanet_core::application::EngineFault;
+use arpanet_core::cluster::NodeStatus;
+use arpanet_core::{NodeAddr, label};
+use serde::{Deserialize, Serialize};
+
+use super::moves::MoveCandidate;
+use super::placed::PlacedContainer;
+use super::placement::{Candidate, Constraint};
+use super::request::ContainerRequest;
+use crate::docker::{ApiVersion, Settings, labels};
+use crate::model::Disk;
+use crate::model::Link;
+use crate::model::{AnyContainer, Capability, ContainerSummary, EngineInfo, policy};
+use crate::model::{Node, Nodes};
+
+/// The memory that a new container is assumed to use, until its node has reported the real value.
+pub(super) const ASSUMED_MEMORY_BYTES: u64 = 128 << 20;
+
+/// What a container needs of any node. A node of version 0.1.3 sends only the first two fields.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Demands {
+    /// The value of its label `arpanet.node`.
+    pub constraint: String,
+    /// The larger one of its limit and its reservation, in bytes.
+    pub memory: u64,
+    cpus: u64,
+    /// The value of `--runtime`.
+    runtime: String,
+    /// The name of its [restricted](crate::model::Access::RESTRICTED) access to the endpoint, or else empty.
+    socket: String,
+    /// Whether it has the variable `WEAVE_CIDR`, which must have no effect.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    has_plain_weave_cidr: bool,
+    /// The version of Docker's API without which an engine would ignore one of its settings.
+    min_version: Option<ApiVersion>,
+    /// The version in which a client requests it.
+    #[serde(skip)]
+    client_version: Option<ApiVersion>,
+    /// The architecture of its present node, because a successor keeps the image. Empty for a new container.
+    #[serde(skip)]
+    pub architecture: String,
+}
+
+impl Demands {
+    /// Describes an existing container, given the settings of its inspection.
+    pub fn of(settings: &Settings) -> Self {
+        Self {
+            constraint: settings.labels().get(label::NODE).trim().to_owned(),
+            memory: settings.memory(),
+            cpus: settings.cpus(),
+            runtime: settings.runtime().to_owned(),
+            socket: restricted_socket_of(settings).unwrap_or_default(),
+            has_plain_weave_cidr: settings.labels().has_revision()
+                && settings.weave_cidr().is_some(),
+            min_version: settings.min_version(),
+            ..Self::default()
+        }
+    }
+
+    /// Describes a new container. As on one engine, an old engine may ignore its settings, unless these select its data.
+    pub(super) fn of_request(request: &ContainerRequest) -> Self {
+        Self {
+            min_version: request.settings.min_version_for_data(),
+            client_version: request.parameters.version,
+            ..Self::of(&request.settings)
+        }
+    }
+}
+
+fn restricted_socket_of(settings: &Settings) -> Option<String> {
+    policy::restricted_access(settings.labels()).map(|access| access.to_string())
+}
+
+/// Returns why a node would give a container more rights than its creator has, as the end of a sentence about the node.
+pub fn lacks_restriction(info: &EngineInfo, demands: &Demands) -> Option<String> {
+    let socket = &demands.socket;
+    let cause = if !socket.is_empty() && !info.restricted_sockets.contains_key(socket) {
+        format!("without {}={socket}", label::SOCKET)
+    } else if demands.has_plain_weave_cidr && info.capability() < Capability::PLAIN_VARIABLES {
+        format!(
+            "in which the variable {} grants an address",
+            label::WEAVE_CIDR
+        )
+    } else {
+        return None;
+    };
+    Some(format!("has an earlier version of arpanet2, {cause}"))
+}
+
+/// How full a node would be with a further container. The lowest value is the best node.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Load {
+    /// The bytes of memory that the node lacks for the container.
+    pub(super) lack: u64,
+    pub instances: usize,
+    /// Whether another node already has something of the container: other volumes of its project.
+    pub is_apart: bool,
+    pub containers: usize,
+    free_memory: Reverse<u64>,
+    address: NodeAddr,
+}
+
+impl Candidate {
+    /// `memory` is what the container needs, in bytes.
+    pub(crate) fn load(&self, memory: u64) -> Load {
+        Load {
+            lack: memory.saturating_sub(self.free_memory),
+            instances: self.instances,
+            is_apart: false,
+            containers: self.containers,
+            free_memory: Reverse(self.free_memory),
+            address: self.address,
+        }
+    }
+}
+
+/// A node, with all that decides which containers it can get.
+#[derive(Debug)]
+pub struct Host {
+    /// Its obstacle applies to all containers.
+    pub candidate: Candidate,
+    pub info: Option<EngineInfo>,
+    /// Zero if the node has not reported its resources.
+    cpus: u64,
+    pub(super) free_disk: u64,
+    /// The runtimes that other engines list, and this one does not. An engine can also have runtimes that it does not list.
+    missing_runtimes: BTreeSet<String>,
+    /// Only collected for a move.
+    pub move_candidates: Vec<MoveCandidate>,
+    /// Only measured for a move with volumes.
+    pub disk: Disk,
+}
+
+impl Host {
+    pub fn new(candidate: Candidate) -> Self {
+        Self {
+            candidate,
+            info: None,
+            cpus: 0,
+            free_disk: 0,
+            missing_runtimes: BTreeSet::new(),
+            move_candidates: Vec::new(),
+            disk: Disk::default(),
+        }
+    }
+
+    /// Describes all nodes. `recent` has the node of each container whose memory is not part of that node's report yet.
+    pub fn all<L: Link>(
+        nodes: &Nodes<L>,
+        statuses: &[NodeStatus],
+        placed_containers: &[PlacedContainer],
+        recent: &[NodeAddr],
+    ) -> Vec<Self> {
+        let infos = nodes.iter().filter_map(Node::info);
+        let runtimes = BTreeSet::from_iter(infos.flat_map(|info| info.runtimes.clone()));
+        let loses_packets =
+            |status: &NodeStatus| status.loss_percent >= NodeStatus::HIGH_LOSS_PERCENT;
+        let is_own_link_bad = 2 * statuses
+            .iter()
+            .filter(|status| loses_packets(status))
+            .count()
+            >= statuses.len();
+        let describe = |node: &Node<L>| {
+            let mut host = Self::new(Candidate::new(node.address, &node.name));
+            let address = node.address;
+            let status = statuses.iter().find(|status| status.address == address);
+            let resources = status.and_then(|own| own.resources).unwrap_or_default();
+            let here = placed_containers
+                .iter()
+                .filter(|placed| placed.node == address);
+            let (replaced, mut active): (Vec<_>, Vec<_>) = here.partition(|own| own.is_replaced);
+            active.retain(|placed| placed.is_active);
+            let limits = |all: &[&PlacedContainer]| {
+                let limits = all.iter().map(|placed| placed.memory);
+                limits.fold(0, u64::saturating_add)
+            };
+            let new = recent.iter().filter(|other| **other == address).count() as u64;
+            let used = resources.memory_used_bytes + ASSUMED_MEMORY_BYTES * new;
+            let used = used.saturating_sub(limits(&replaced)).max(limits(&active));
+            host.candidate.free_memory = resources.memory_bytes.saturating_sub(used);
+            host.candidate.containers = active.len();
+            host.candidate.labels = status.map(|own| own.labels.clone()).unwrap_or_default();
+            host.candidate.obstacle = match node.engine {
+                None => Some(node.absence().to_owned()),
+                Some(_) if node.is(|info| !info.responds()) => Some(node.absence().to_owned()),
+                Some(_) if status.is_some_and(|own| own.drained) => Some("is drained".to_owned()),
+                Some(_) => None,
+            };
+            let fault = node.info().and_then(EngineInfo::fault);
+            let has_bad_link = !is_own_link_bad && status.is_some_and(loses_packets);
+            host.candidate.impairment = (fault.map(|fault| fault.to_string()))
+                .or_else(|| has_bad_link.then(|| "loses packets".to_owned()));
+            host.cpus = resources.cpus.into();
+            host.free_disk = (resources.disk_bytes).saturating_sub(resources.disk_used_bytes);
+            host.info = node.info().cloned();
+            if let Some(info) = node.info().filter(|info| !info.runtimes.is_empty()) {
+                host.missing_runtimes = &runtimes - &info.runtimes;
+            }
+            host
+        };
+        nodes.iter().map(describe).collect()
+    }
+
+    /// Restricts the result of [`all`](Self::all) for the targets of moves and for deputies. These must also take part in a replacement.
+    pub fn adapt_to_successors<L: Link>(hosts: &mut [Self], nodes: &Nodes<L>) {
+        for (host, node) in hosts.iter_mut().zip(nodes.iter()) {
+            let obstacle = match node.info().filter(|_| node.engine.is_some()) {
+                Some(info) if info.is_hidden => Some(node.absence()),
+                Some(info) if !info.replaces_containers => {
+                    Some("has an earlier version of arpanet2")
+                }
+                Some(info) if info.is_podman => Some("has Podman"),
+                _ => None,
+            };
+            let candidate = &mut host.candidate;
+            let is_full = node.is(|info| info.fault() == Some(EngineFault::DiskFull));
+            candidate.obstacle = (obstacle.map(str::to_owned))
+                .or(candidate.obstacle.take())
+                .or_else(|| candidate.impairment.clone().filter(|_| is_full));
+            // A move needs free memory, so it would be impossible to a node that reports none.
+            if host.cpus == 0 {
+                candidate.free_memory = u64::MAX;
+            }
+        }
+    }
+
+    /// Returns why the node cannot run a container, as the end of a sentence about the node.
+    pub fn exclusion(&self, demands: &Demands) -> Option<String> {
+        let by_engine = |info: &EngineInfo| {
+            let (api, architecture) = (info.api, &info.architecture);
+            let too_new = demands.min_version.filter(|version| *version > api.max);
+            let unsupported = (demands.client_version).filter(|version| !api.contains(*version));
+            if let Some(version) = too_new.or(unsupported) {
+                Some(format!("accepts the API versions {api}, not {version}"))
+            } else if !demands.architecture.is_empty() && demands.architecture != *architecture {
+                Some(format!("has the architecture {architecture}"))
+            } else if self.missing_runtimes.contains(&demands.runtime) {
+                Some(format!("does not have the runtime {}", demands.runtime))
+            } else {
+                let lacks_cpus = (1..demands.cpus).contains(&self.cpus);
+                lacks_cpus
+                    .then(|| format!("has only {} CPUs", self.cpus))
+                    .or_else(|| lacks_restriction(info, demands))
+            }
+        };
+        (self.candidate.obstacle.clone())
+            .or_else(|| self.info.as_ref().and_then(by_engine))
+            .or_else(|| self.violation(demands))
+    }
+
+    /// The part of [`exclusion`](Self::exclusion) that the label `arpanet.node` causes.
+    pub fn violation(&self, demands: &Demands) -> Option<String> {
+        let constraint: Constraint = demands.constraint.parse().unwrap_or_default();
+        constraint.violation(self.candidate.properties())
+    }
+}
+
+/// Sorts hosts by how well they suit as the deputies of a container.
+///
+/// The containers that a node would get in the same failure count like its own. Among nodes with as many replicas, the present deputies
+/// stay first, because a change copies the images.
+pub fn sort_as_deputies<L: Link>(
+    hosts: &mut [Host],
+    nodes: &Nodes<L>,
+    container: &ContainerSummary,
+    demands: &Demands,
+) {
+    let group = container.labels().get(labels::GROUP);
+    let is_sibling = |other: &&ContainerSummary| {
+        other.is_running && other.id != container.id && other.labels().get(labels::GROUP) == group
+    };
+    let own_node = nodes.container(&container.id).map(|(node, _)| node);
+    let own = own_node.into_iter().flat_map(Node::containers);
+    let neighbours = Vec::from_iter(own.filter(|other| other.id != container.id));
+    hosts.sort_by_cached_key(|Host { candidate, .. }| {
+        let address = candidate.address;
+        let is_planned = |other: &&ContainerSummary| other.deputies().first() == Some(&address);
+        let planned = neighbours.iter().copied().filter(is_planned);
+        let present = nodes.get(address).into_iter().flat_map(Node::containers);
+        let mut load = candidate.load(demands.memory);
+        load.containers += planned.clone().count();
+        load.instances = present.chain(planned).filter(is_sibling).count();
+        let turn = (container.deputies().iter()).position(|node| *node == address);
+        let turn = turn.unwrap_or(usize::MAX);
+        (load.lack > 0, load.instances, turn, load)
+    });
+}

@@ -1,0 +1,150 @@
+//! Decides whether a container can run on each node, and which nodes need a copy of it.
+
+use std::collections::BTreeMap;
+
+use arpanet_core::replacement::MAX_NAME_LENGTH;
+use arpanet_core::{NodeAddr, label};
+
+use super::fit::{Demands, Host};
+use super::survey::Survey;
+use crate::docker::{is_anonymous, labels};
+use crate::error::{Error, Result};
+use crate::model::Link;
+use crate::model::{
+    AnyContainer, Capability, ContainerSummary, EngineInfo, Place, Removals, ServiceId,
+};
+use crate::model::{Node, Nodes};
+
+/// The room for a dot and the address of a node.
+const MAX_ORIGINAL_NAME_LENGTH: usize = MAX_NAME_LENGTH - ".255.254".len();
+
+/// Returns the value of [`labels::ORIGINAL`] for a new container with this key. It is empty unless the container is global.
+///
+/// # Errors
+/// [`Fault::Invalid`](crate::error::Fault::Invalid) if it has something that cannot exist on each node.
+pub(super) fn label_of_original(survey: &Survey, key: &str) -> Result<String> {
+    let request = &survey.request;
+    let (name, all_labels) = (request.shown_name(), request.labels());
+    if !request.is_global() {
+        return Ok(String::new());
+    }
+    let number = all_labels.parse::<u32>(labels::NUMBER).unwrap_or_default();
+    let has_address = all_labels.has(label::IP) || request.settings.has_fixed_endpoint_address();
+    let (obstacle, hint) = if let Some(volume) = request
+        .volumes()
+        .into_iter()
+        .find(|name| !is_anonymous(name))
+    {
+        (
+            format!("the volume {volume} exists on only one"),
+            "mount a path of the host, such as /var/lib/NAME, or an anonymous volume",
+        )
+    } else if number > 1 && survey.predecessor.is_none() {
+        (
+            "its service has several replicas".to_owned(),
+            "request one replica; the other hosts get copies of it",
+        )
+    } else if has_address {
+        ("it has a fixed address".to_owned(), "remove the address")
+    } else if !request.dependencies.joined.is_empty() {
+        (
+            "it uses a namespace or the volumes of another container".to_owned(),
+            "give it its own, or those of the host",
+        )
+    } else if request.name.is_empty() || name.len() > MAX_ORIGINAL_NAME_LENGTH {
+        (
+            format!("it needs a name of at most {MAX_ORIGINAL_NAME_LENGTH} characters"),
+            "give it one",
+        )
+    } else {
+        return Ok(match ServiceId::of(name, all_labels) {
+            service @ ServiceId::InProject { .. } => format!("{key} {service}"),
+            _ => format!("{key} {name}"),
+        });
+    };
+    let message = format!(
+        "{name} cannot run on each host, as {}=global requests, because {obstacle}",
+        label::MODE
+    );
+    Err(Error::invalid(message).with_hint(hint))
+}
+
+/// Compose does not send `deploy.mode`, so only its file has it.
+pub(super) fn suggest_label(survey: &Survey) -> Option<String> {
+    let all_labels = survey.request.labels();
+    let is_ignored = survey
+        .files
+        .global_services
+        .contains(all_labels.get(labels::SERVICE))
+        && !all_labels.is_set(label::MODE)
+        && !all_labels.is_command();
+    is_ignored.then(|| format!("runs on only one host, because Compose ignores deploy.mode; the label {}=global runs it on each", label::MODE))
+}
+
+/// Returns the name of a new copy.
+pub fn name_of_copy<L: Link>(original: &str, node: &Node<L>) -> String {
+    Some(format!("{original}.{}", node.name))
+        .filter(|name| name.len() <= MAX_NAME_LENGTH)
+        .unwrap_or_else(|| format!("{original}.{}", node.address))
+}
+
+/// Iterates over the copies of a [family](AnyContainer::family) on a node, also over those that are being replaced.
+pub fn copies_on<'a, L: Link>(
+    node: &'a Node<L>,
+    family: &'a str,
+    removals: &'a Removals,
+) -> impl Iterator<Item = &'a ContainerSummary> {
+    node.containers().filter(move |known| {
+        known.labels().is_global_copy() && known.family() == family && !removals.covers(*known)
+    })
+}
+
+/// What a node needs for a global service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Need {
+    Creation,
+    Update,
+    /// Its copy with this id is current, and does not run.
+    Start(String),
+    /// It does not fit, or has the original.
+    Removal,
+    /// It fits, but cannot get a current copy. The reason is the end of a sentence about the node.
+    Impossible(String),
+}
+
+/// Returns the needs of the nodes that respond. A drained node keeps its copy, and gets its updates.
+pub fn needs<L: Link>(
+    (home, original): (NodeAddr, &dyn AnyContainer),
+    demands: &Demands,
+    hosts: &mut [Host],
+    nodes: &Nodes<L>,
+    removals: &Removals,
+) -> BTreeMap<NodeAddr, Need> {
+    let (family, mut needs) = (original.family(), BTreeMap::new());
+    for host in hosts {
+        let responds =
+            |node: &&Node<L>| node.reachable_agent().is_some() && node.is(EngineInfo::responds);
+        let Some(node) = nodes.get(host.candidate.address).filter(responds) else {
+            continue;
+        };
+        host.candidate.obstacle = (node.is(|info| info.capability() < Capability::KEEPERS))
+            .then(|| "has an earlier version of arpanet2".to_owned());
+        let copies = Vec::from_iter(copies_on(node, &family, removals));
+        let is_current = |copy: &&&ContainerSummary| {
+            copy.place() == Place::Current
+                && copy.labels().original() == original.labels().original()
+        };
+        let fits = node.address != home
+            && !node.is(|info| info.is_podman)
+            && host.violation(demands).is_none();
+        let need = match (copies.iter().find(is_current), host.exclusion(demands)) {
+            _ if !fits => (!copies.is_empty()).then_some(Need::Removal),
+            (Some(copy), _) => (!copy.is_running).then(|| Need::Start(copy.id.clone())),
+            (None, Some(reason)) => Some(Need::Impossible(reason)),
+            (None, None) if copies.is_empty() => Some(Need::Creation),
+            (None, None) => Some(Need::Update),
+        };
+        needs.extend(need.map(|need| (node.address, need)));
+    }
+    needs
+}

@@ -1,0 +1,37 @@
+//! The decisions about containers, as functions without I/O. The services collect the facts, and apply the results.
+//!
+//! | question | answer |
+//! | --- | --- |
+//! | Can a node run a container, and which one is best? | [`fit`], with the public [`placement`] |
+//! | What holds a new container on a node? | [`ties`] |
+//! | Can a container leave its node? | [`portability`] |
+//! | Can it run beside its successor? | [`overlap`] |
+//! | Where do its ports open? | [`publication`] |
+//! | How is it created? | [`creation`] |
+//! | Can the service API use a name that it derives? | [`ownership`] |
+//! | Which replicas does an `apply` change? | [`replicas`] |
+//! | What has Compose added to a desired state? | [`recording`] |
+//! | Which nodes need a copy of a global service? | [`global`] |
+//! | Which containers move, and where to? | [`moves`] |
+//! | What is the next step of a replacement? | [`steps`] |
+
+pub mod creation;
+pub mod duplicates;
+pub mod fit;
+pub mod global;
+pub mod moves;
+pub mod overlap;
+pub mod ownership;
+pub mod placed;
+pub mod placement;
+pub mod portability;
+pub mod ports;
+mod privileges;
+mod publication;
+pub mod recording;
+pub mod replicas;
+pub mod request;
+mod rewrite;
+pub mod steps;
+pub mod survey;
+mod ties;

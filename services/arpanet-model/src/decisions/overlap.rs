@@ -1,0 +1,250 @@
+//! The one rule for whether a container starts before its predecessor stops. Deploys and moves both use it.
+
+use arpanet_core::label;
+use arpanet_core::replacement::MAX_NAME_LENGTH;
+
+use super::publication::Publication;
+use super::survey::Survey;
+use crate::docker::{Container, Labels, Settings, Status, labels};
+use crate::error::{Error, Result};
+use crate::model::{
+    AnyContainer, Capability, ContainerSummary, DISPOSABLE_HINT, Data, DataKind, Defect,
+    Dependencies, Generation, Order, Place, ServiceId, data_of, policy,
+};
+
+/// The obstacle of a global service.
+pub(super) const GLOBAL: &str = "it runs once on each host";
+
+/// Everything of a container that its successor could collide with.
+#[derive(Debug)]
+pub struct Footprint<'a> {
+    pub name: &'a str,
+    pub settings: &'a Settings,
+    pub dependencies: &'a Dependencies,
+    pub data: &'a [Data],
+    pub has_cluster_network: bool,
+    /// Why it cannot share a port, as the end of "it publishes a port …".
+    pub exclusive_port: Option<&'a str>,
+}
+
+impl Footprint<'_> {
+    /// Returns why two such containers must not run at the same time, as a clause.
+    pub fn collision(&self) -> Option<String> {
+        let (labels, requests_address) = (self.settings.labels(), self.settings.requests_address());
+        let is_fixed_by_label =
+            labels.has(label::IP) || (requests_address && !labels.has(label::NET));
+        let mut features = self.dependencies.host_features.iter();
+        Some(if let Some(data) = self.data.first() {
+            format!("both would use {data}")
+        } else if policy::is_global(labels) == Ok(true) {
+            GLOBAL.to_owned()
+        } else if is_fixed_by_label || self.settings.has_fixed_endpoint_address() {
+            "it has a fixed address".to_owned()
+        } else if let Some(feature) = features.find(|feature| feature.is_exclusive) {
+            format!("it uses {}", feature.name)
+        } else if let Some(other) = self.dependencies.joined.first() {
+            format!("it uses a namespace or the volumes of the container {other:.12}")
+        } else if !self.has_cluster_network && !requests_address {
+            "it has no cluster network".to_owned()
+        } else if let Some(feature) = self.exclusive_port {
+            format!("it publishes a port {feature}")
+        } else {
+            return name_obstacle(self.name);
+        })
+    }
+}
+
+/// A container that is replaced gets a suffix, for which its name must have room.
+pub fn name_obstacle(name: &str) -> Option<String> {
+    (name.len() > MAX_NAME_LENGTH)
+        .then(|| format!("its name has more than {MAX_NAME_LENGTH} characters"))
+}
+
+/// Returns whether the labels of a container request that it starts first. With `None`, it does so if its service has several replicas.
+pub fn requested_order(labels: Labels<'_>) -> Option<bool> {
+    let default = (labels.is_set(label::INGRESS) || labels.is_applied()).then_some(true);
+    policy::starts_first(labels).ok().flatten().or(default)
+}
+
+/// How a new container takes over from the earlier ones of its service.
+#[derive(Debug, Default)]
+pub(super) struct Succession {
+    /// `None` if its client stops the predecessor and starts the container, as on one engine.
+    pub(super) generation: Option<Generation>,
+    /// The end of a sentence about the container.
+    pub(super) warning: Option<String>,
+}
+
+impl Succession {
+    /// # Errors
+    /// [`Fault::Invalid`](crate::error::Fault::Invalid) if its label requests `start-first`, and it could never run beside a successor.
+    pub(super) fn decide(survey: &Survey, ports: &Publication<'_>) -> Result<Self> {
+        let (labels, name) = (survey.request.labels(), survey.request.shown_name());
+        let service = ServiceId::of(name, labels);
+        if service.project().is_none() {
+            return Ok(Self::outside_of_project(labels));
+        }
+        let may_overlap = may_overlap(survey, ports)?;
+        if !may_overlap && !survey.request.is_from_api() && !survey.request.is_in_group() {
+            return Ok(Self::default());
+        }
+        let (mut members, mut replicas, mut serving) = (Vec::new(), 0, Vec::new());
+        for node in survey.nodes.iter() {
+            let is_reachable = node.engine.is_some() && !survey.is_unreachable(node.address);
+            let of_service = node.containers().filter(|known| known.is_in_unit(&service));
+            for known in of_service.filter(|known| !survey.removals.covers(*known)) {
+                members.push(known);
+                replicas += usize::from(known.is_serving());
+                serving.extend((known.is_serving() && is_reachable).then_some(known));
+            }
+        }
+        if survey.request.is_from_api() {
+            let starts_first = may_overlap && requested_order(labels).unwrap_or(replicas > 1);
+            return Ok(Self::of_apply(survey, &members, starts_first));
+        }
+        let is_same_version = |other: &&ContainerSummary| {
+            let is_same = |name| other.labels().get(name) == labels.get(name);
+            is_same(labels::CONFIG_HASH) && is_same(labels::IMAGE)
+        };
+        let has_predecessor = serving.iter().any(|other| other.name == name);
+        let is_new_version = has_predecessor || !serving.iter().all(is_same_version);
+        // The other replicas of the same command can exist already, and the container then joins their generation.
+        let numbers = members.iter().map(|member| {
+            let is_waiting =
+                [Place::Temporary, Place::Next].contains(&member.place()) && !member.is_running;
+            let number = member.generation().unwrap_or_default().number;
+            number.saturating_add((!is_waiting || !is_same_version(member)).into())
+        });
+        let number = numbers.max().unwrap_or_default();
+        if !may_overlap || !is_new_version || !requested_order(labels).unwrap_or(replicas > 1) {
+            return Ok(Self::in_turn(survey, number));
+        }
+        let outdated = (survey.nodes.iter()).find(|node| node.is(|info| !info.replaces_containers));
+        let cause =
+            outdated.map(|node| format!("{} has an earlier version of arpanet2", node.name));
+        if let Some(cause) = cause.or_else(|| serving.into_iter().find_map(obstacle_of_earlier)) {
+            let warning = has_predecessor
+                .then(|| format!("stops before its successor starts, because {cause}"));
+            return Ok(Self {
+                generation: None,
+                warning,
+            });
+        }
+        let order = match has_predecessor {
+            true => Order::Deploy,
+            false => Order::DeployAdded,
+        };
+        Ok(Self {
+            generation: Some(Generation { number, order }),
+            warning: None,
+        })
+    }
+
+    /// Compose stops all predecessors before it starts any successor. A member of a group keeps serving until the start of its own.
+    fn in_turn(survey: &Survey, number: u64) -> Self {
+        let request = &survey.request;
+        let serves = |old: &&Container| {
+            old.status() == Status::Running && Defect::of(old, false) != Some(Defect::Unhealthy)
+        };
+        let predecessor = survey.live_predecessor().map(|(_, old)| old);
+        let Some(old) = predecessor.filter(serves).filter(|_| request.is_in_group()) else {
+            return Self::default();
+        };
+        let outdated = (survey.nodes.iter())
+            .find(|node| node.is(|info| info.capability() < Capability::KEEPERS));
+        let cause =
+            outdated.map(|node| format!("{} has an earlier version of arpanet2", node.name));
+        let cause = cause.or_else(|| name_obstacle(request.shown_name()));
+        let data = data_of(
+            &survey.image.mounts_with(&request.settings),
+            request.labels(),
+        );
+        let order = match data.is_empty() && old.data().is_empty() {
+            true => Order::DeployStopFirst,
+            false => Order::DeployOnData,
+        };
+        Self {
+            generation: cause.is_none().then_some(Generation { number, order }),
+            warning: cause.map(|cause| {
+                format!("stops together with the other members of its group, because {cause}")
+            }),
+        }
+    }
+
+    /// Only a client that names its predecessor in a project gets a deploy. Others stop and remove the container themselves.
+    fn outside_of_project(labels: Labels<'_>) -> Self {
+        let is_requested = policy::starts_first(labels) == Ok(Some(true)) && !labels.is_one_off();
+        let (label, order) = (label::UPDATE, policy::START_FIRST);
+        let warning = is_requested.then(|| {
+            format!("has {label}={order}, which concerns only its moves; to replace it without a failed request, use Compose or POST /v1/deployments")
+        });
+        Self {
+            generation: None,
+            warning,
+        }
+    }
+
+    /// Each container of an `apply` or a rollback is a successor, also the first one of its replica. So none gets traffic before it is ready.
+    fn of_apply(survey: &Survey, members: &[&ContainerSummary], starts_first: bool) -> Self {
+        let request = &survey.request;
+        let earlier = members
+            .iter()
+            .filter(|member| member.place() != Place::Temporary);
+        let mut serving = earlier.clone().filter(|member| member.is_serving());
+        let has_obstacle = serving.any(|member| obstacle_of_earlier(member).is_some());
+        let data = data_of(
+            &survey.image.mounts_with(&request.settings),
+            request.labels(),
+        );
+        let order = match survey.predecessor {
+            _ if !data.is_empty() => Order::DeployOnData,
+            _ if !starts_first || has_obstacle => Order::DeployStopFirst,
+            Some(_) => Order::Deploy,
+            None => Order::DeployAdded,
+        };
+        let generations = earlier.filter_map(|member| member.generation());
+        Self {
+            generation: Some(Generation::after(generations, order)),
+            warning: None,
+        }
+    }
+}
+
+/// Whether two containers with the requested settings can run at the same time. Fails if they cannot, although the label requests it.
+fn may_overlap(survey: &Survey, ports: &Publication<'_>) -> Result<bool> {
+    let request = &survey.request;
+    let (name, labels) = (request.shown_name(), request.labels());
+    let data = data_of(&survey.image.mounts_with(&request.settings), labels);
+    let footprint = Footprint {
+        name,
+        settings: &request.settings,
+        dependencies: &request.dependencies,
+        data: &data,
+        has_cluster_network: !survey.cluster_networks.is_empty(),
+        exclusive_port: ports.engine_feature.as_deref(),
+    };
+    let collision = footprint.collision();
+    let is_requested = policy::starts_first(labels) == Ok(Some(true));
+    let Some(cause) = collision.as_ref().filter(|_| is_requested) else {
+        return Ok(collision.is_none());
+    };
+    let (label, order) = (label::UPDATE, policy::START_FIRST);
+    let error = Error::invalid(format!(
+        "{name} cannot run beside its successor, as {label}={order} requests, because {cause}"
+    ));
+    Err(match data.first().map(|data| data.kind) {
+        Some(DataKind::Anonymous) => error.with_hint(DISPOSABLE_HINT),
+        _ => error.with_hint(format!("remove the label, or use {}", policy::STOP_FIRST)),
+    })
+}
+
+/// Returns why a running container cannot stay beside one of a later version.
+fn obstacle_of_earlier(earlier: &ContainerSummary) -> Option<String> {
+    let (name, labels) = (&earlier.name, earlier.labels());
+    match &earlier.data {
+        Some(data) => Some(format!("{name} uses {data}")),
+        None if labels.is_global() => Some(format!("{name} belongs to a global service")),
+        None => (labels.is_set(labels::PORTS) && labels.home_ports().is_none())
+            .then(|| format!("{name} does not share its ports")),
+    }
+}

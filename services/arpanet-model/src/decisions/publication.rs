@@ -1,0 +1,212 @@
+//! Decides on which node the ports of a new container open, and whether its engine binds them.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use arpanet_core::ingress::{HomePorts, PublicPort};
+use arpanet_core::runtime::PublishedPort;
+use arpanet_core::{NodeAddr, label};
+
+use super::placed::PlacedContainer;
+use super::ports;
+use super::survey::Survey;
+use crate::docker::Binding;
+use crate::error::{Error, Result};
+use crate::model::stable_hash;
+
+/// The random ports that a home node forwards. Engines and the kernel choose higher ones, and Swarm the same.
+const RANDOM_PORTS: RangeInclusive<u16> = 30_000..=32_767;
+
+/// The ports of a container, before its node is known.
+#[derive(Debug)]
+pub(super) struct Publication<'a> {
+    survey: &'a Survey,
+    placed_containers: &'a [PlacedContainer],
+    /// The home node of its project, or else the entry node.
+    pub(super) project_home: NodeAddr,
+    /// The node on which its ports open.
+    pub(super) home: NodeAddr,
+    /// The bindings that ingress serves.
+    for_ingress: Vec<Binding>,
+    others: Vec<Binding>,
+    /// Why only an engine can bind the `others`, as the end of "it publishes a port …".
+    pub(super) engine_feature: Option<String>,
+    can_forward: bool,
+}
+
+/// The result for a container's node.
+#[derive(Debug, Default)]
+pub(super) struct PortPlan {
+    /// The bindings that the engine gets, if they differ from the request.
+    pub(super) bindings: Option<Vec<Binding>>,
+    pub(super) bound: Vec<PublicPort>,
+    pub(super) published: Option<HomePorts>,
+    /// Each is the end of a sentence about the container.
+    pub(super) warnings: Vec<String>,
+}
+
+impl<'a> Publication<'a> {
+    /// # Errors
+    /// [`Fault::Invalid`](crate::error::Fault::Invalid) if the label `arpanet.home` names no node.
+    pub(super) fn new(
+        survey: &'a Survey,
+        placed_containers: &'a [PlacedContainer],
+    ) -> Result<Self> {
+        let request = &survey.request;
+        let (project_home, home) = homes(survey, placed_containers)?;
+        let (settings, networks) = (&request.settings, &survey.cluster_networks);
+        let has_address = settings.requests_address() || !networks.is_empty();
+        let bindings = request.ports.bindings.iter().cloned();
+        let (for_ingress, others): (Vec<_>, Vec<_>) =
+            bindings.partition(|binding| has_address && request.ports.is_for_ingress(binding));
+        let can_forward = (survey.nodes.info(home)).is_some_and(|info| info.forwards_ports);
+        let outdated = (!can_forward && !others.is_empty())
+            .then(|| "on a node whose version does not forward ports".to_owned());
+        let on_each_host = request.is_global().then(|| "on each host".to_owned());
+        let engine_feature = on_each_host
+            .or_else(|| ports::engine_feature(settings, &others, networks, &for_ingress))
+            .or(outdated);
+        Ok(Self {
+            survey,
+            placed_containers,
+            project_home,
+            home,
+            for_ingress,
+            others,
+            engine_feature,
+            can_forward,
+        })
+    }
+
+    /// Whether its node must have a version that reads the label with its ports.
+    pub(super) fn needs_forwarding(&self) -> bool {
+        (self.engine_feature.is_none() && !self.others.is_empty())
+            || self.survey.request.ports.has_ingress_for_all
+    }
+
+    /// The container's `key` selects its random ports. If it `starts_first`, it shares its ports with its predecessor.
+    ///
+    /// # Errors
+    /// A conflict if no random port is left.
+    pub(super) fn plan(&self, node: NodeAddr, key: &str, starts_first: bool) -> Result<PortPlan> {
+        let (request, mut plan) = (&self.survey.request, PortPlan::default());
+        let fixed = Vec::from_iter(self.others.iter().filter_map(Binding::public));
+        let mut sharing = self.placed_containers.iter().filter(|other| {
+            other.is_replica_of(request)
+                && other.port_home == Some(self.home)
+                && fixed.iter().any(|port| other.ports.contains(port))
+        });
+        // A container of version 0.1.2 keeps its port, unless the same command replaces it.
+        let stays = |other: &PlacedContainer| {
+            other.config_hash == request.config_hash() && request.predecessor.is_none()
+        };
+        let exclusive = (sharing.clone()).find(|other| !other.shares_ports && stays(other));
+        let is_bound = self.engine_feature.is_some()
+            || (node == self.home && !starts_first && sharing.next().is_none());
+        let mut published = HomePorts::new(self.home, Vec::new(), BTreeSet::new());
+        let taken = self
+            .placed_containers
+            .iter()
+            .flat_map(|other| other.ports.clone());
+        let requested = request.ports.bindings.iter().filter_map(Binding::public);
+        let mut taken = BTreeSet::from_iter(taken.chain(requested).map(|port| port.number()));
+        // The home node serves the IPv6 clients of the ports of ingress.
+        let has_label = self.can_forward || request.ports.has_ingress_for_all;
+        let limit = HomePorts::MAX_PORTS * usize::from(has_label);
+        for mut binding in self.for_ingress.iter().take(limit).cloned() {
+            if binding.host_ip == "::" {
+                binding.host_ip.clear();
+            }
+            let port = choose(&binding, key, &mut taken)?;
+            // Clients list a port once for each family.
+            (published.ports).retain(|other| other.public() != port.public());
+            published.ports.push(port);
+        }
+        if self.for_ingress.len() > limit || !(self.for_ingress.is_empty() || self.can_forward) {
+            plan.warnings
+                .push("has ingress ports that accept only IPv4".to_owned());
+        }
+        if is_bound {
+            plan.bound = fixed.iter().copied().take(HomePorts::MAX_PORTS).collect();
+            if self.engine_feature.is_none() {
+                published.bound.extend(&fixed);
+                (published.ports).extend(self.others.iter().filter_map(Binding::fixed));
+            }
+        } else if let Some(PlacedContainer { name, .. }) = exclusive {
+            plan.warnings.push(format!(
+                "gets no connections on its ports, which {name} does not share; docker compose up --force-recreate changes that"
+            ));
+        } else {
+            for binding in &self.others {
+                published.ports.push(choose(binding, key, &mut taken)?);
+            }
+        }
+        plan.published = Some(published).filter(|home| !home.ports.is_empty());
+        let remaining = if is_bound { &self.others[..] } else { &[] };
+        plan.bindings =
+            (remaining.len() < request.ports.bindings.len()).then(|| remaining.to_vec());
+        let opening = if is_bound { node } else { self.home };
+        plan.warnings
+            .extend(self.warn(opening).filter(|_| !request.is_global()));
+        Ok(plan)
+    }
+
+    /// `opening` is the node on which the ports open.
+    fn warn(&self, opening: NodeAddr) -> Option<String> {
+        let (ports, node) = (&self.survey.request.ports, self.survey.nodes.name(opening));
+        let port = match (self.others.first()?.public(), self.others.len() - 1) {
+            (None, _) => "a port".to_owned(),
+            (Some(port), 0) => format!("the port {port}"),
+            (Some(port), more) => format!("the port {port} and {more} more"),
+        };
+        if self.others.iter().any(|other| ports.is_for_ingress(other)) {
+            Some(format!(
+                "publishes {port} only on {node}, because ingress needs a cluster network"
+            ))
+        } else if self.survey.is_unreachable(opening) {
+            let label = label::HOME;
+            Some(format!(
+                "publishes {port} on {node}, which is unreachable; failover or the label {label}=NODE selects another node"
+            ))
+        } else {
+            (opening != self.survey.entry).then(|| format!("publishes {port} on {node}"))
+        }
+    }
+}
+
+/// Returns the fixed port of a binding, or else takes a random one.
+fn choose(binding: &Binding, key: &str, taken: &mut BTreeSet<u16>) -> Result<PublishedPort> {
+    let offset = (stable_hash(key) % RANDOM_PORTS.len() as u64) as usize;
+    let mut numbers = RANDOM_PORTS.cycle().skip(offset).take(RANDOM_PORTS.len());
+    let random = || binding.with_number(&numbers.find(|number| taken.insert(*number))?.to_string());
+    binding.fixed().or_else(random).ok_or_else(|| {
+        Error::conflict(format!("all random ports ({RANDOM_PORTS:?}) are in use"))
+            .with_hint("remove stopped containers, or publish a fixed port")
+    })
+}
+
+/// Returns the home node of a container's project, and that of its ports. The containers of the project store both.
+///
+/// A container of version 0.1.2 has its ports on its own node, and passes that on to its service.
+fn homes(survey: &Survey, placed_containers: &[PlacedContainer]) -> Result<(NodeAddr, NodeAddr)> {
+    let request = &survey.request;
+    let is_related =
+        |other: &&PlacedContainer| !other.project.is_empty() && other.project == request.project;
+    let mut related = Vec::from_iter(placed_containers.iter().filter(is_related));
+    related.sort_by_key(|other| (!other.is_replaced, other.group != request.group, other.node));
+    let member = |node: Option<NodeAddr>| node.filter(|node| survey.nodes.has(*node));
+    let inherited = related.iter().filter(|other| !other.has_home_label);
+    let project_home = (related.iter().find_map(|other| member(other.project_home)))
+        .or_else(|| inherited.clone().find_map(|other| member(other.port_home)))
+        .unwrap_or(survey.entry);
+    let mut replicas = inherited.filter(|other| other.group == request.group);
+    let of_service = replicas.find_map(|other| member(other.port_home));
+    let name = request.labels().setting(label::HOME);
+    if name.is_empty() {
+        return Ok((project_home, of_service.unwrap_or(project_home)));
+    }
+    let unknown = || Error::invalid(format!("{name:?} in {} is not a node", label::HOME));
+    let node = survey.nodes.iter().find(|node| node.is_named(name));
+    let node = node.ok_or_else(|| unknown().with_hint("arpanet2 nodes lists them"))?;
+    Ok((project_home, node.address))
+}

@@ -1,0 +1,72 @@
+//! Decides what the containers of a service add to its desired state.
+//!
+//! Compose does not announce its goal, and earlier releases have stored none. So their revisions are read from the containers.
+
+use crate::model::{AnyContainer, ContainerSummary, DesiredState, Place};
+
+/// The parts of a service that its desired state lacks.
+#[derive(Debug)]
+pub struct Unrecorded<'a> {
+    /// The container whose settings and files are the template of the current revision.
+    pub source: Option<&'a ContainerSummary>,
+    /// The containers of further replicas.
+    pub adopted: Vec<&'a ContainerSummary>,
+    /// Whether no deploy is under way, so that the containers are a result.
+    pub is_settled: bool,
+}
+
+impl<'a> Unrecorded<'a> {
+    /// Returns `None` if the state has everything.
+    pub fn find(desired: &DesiredState, containers: &[&'a ContainerSummary]) -> Option<Self> {
+        let has_name = |known: &&ContainerSummary| {
+            known.place() == Place::Current && known.predecessor().is_none()
+        };
+        let started = containers
+            .iter()
+            .copied()
+            .filter(|known| has_name(known) && !known.is_unstarted());
+        let adopted = Vec::from_iter(started.clone().filter(|known| desired.can_adopt(*known)));
+        let replicas = started.filter(|known| {
+            desired.run_state(known.number()).is_some() || desired.can_adopt(*known)
+        });
+        let newest = replicas.clone().max_by_key(|known| known.placed_at())?;
+        let (revision, is_applied) = (newest.revision(), newest.labels().is_applied());
+        let source = match desired
+            .current()
+            .filter(|_| desired.versions.is_applied == is_applied)
+        {
+            None => Some(newest),
+            Some(current) if current.id != revision && is_applied => {
+                (desired.versions.is_suspended || desired.predates(newest)).then_some(newest)
+            }
+            Some(current) if current.id != revision => replicas
+                .clone()
+                .all(|known| known.revision() == revision)
+                .then_some(newest),
+            // `up --force-recreate` can give the same revision other secrets.
+            Some(current) => Some(newest).filter(|_| {
+                !is_applied && newest.is_from_client() && newest.placed_at() > current.generation
+            }),
+        };
+        let is_settled = containers
+            .iter()
+            .all(|known| has_name(known) && (!known.is_unstarted() || known.is_abandoned()));
+        (desired.versions.pending.is_none() && (source.is_some() || !adopted.is_empty())).then_some(
+            Self {
+                source,
+                adopted,
+                is_settled,
+            },
+        )
+    }
+
+    /// Returns the container whose node records the service.
+    pub fn latest(&self) -> Option<&'a ContainerSummary> {
+        self.source.or_else(|| {
+            self.adopted
+                .iter()
+                .copied()
+                .max_by_key(|known| known.placed_at())
+        })
+    }
+}

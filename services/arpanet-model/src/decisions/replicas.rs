@@ -1,0 +1,113 @@
+//! Decides which replicas of a service an `apply`, a rollback or a repair keeps, replaces, adds and removes.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+use crate::model::NUMBER_MARK;
+use crate::model::{DesiredState, RunState};
+use crate::model::{Member, Place};
+
+/// The service that a client has requested.
+#[derive(Debug, Clone, Copy)]
+pub struct Goal<'a> {
+    /// The name of each replica, with [`NUMBER_MARK`] for its number.
+    pub name_pattern: &'a str,
+    pub revision: &'a str,
+    pub replicas: usize,
+}
+
+/// The differences between a service and its [`Goal`].
+#[derive(Debug, Default)]
+pub struct Differences<'a> {
+    pub kept: Vec<&'a Member>,
+    /// The replicas that have another revision, or are lost.
+    pub outdated: Vec<&'a Member>,
+    /// The numbers of the further replicas.
+    pub added: Vec<u32>,
+    pub surplus: Vec<&'a Member>,
+    /// The containers whose name a better one also has, as after a partition.
+    pub duplicates: Vec<&'a Member>,
+}
+
+impl Differences<'_> {
+    /// Whether a container must be created or removed.
+    pub fn has_changes(&self) -> bool {
+        !(self.outdated.is_empty()
+            && self.added.is_empty()
+            && self.surplus.is_empty()
+            && self.duplicates.is_empty())
+    }
+}
+
+impl Goal<'_> {
+    pub fn name(&self, number: u32) -> String {
+        self.name_pattern.replace(NUMBER_MARK, &number.to_string())
+    }
+
+    fn is_met_by(&self, member: &Member) -> bool {
+        member.revision == self.revision && (!member.is_lost || member.serves_unseen)
+    }
+
+    /// Among replicas, the one with the lowest value is the first to go.
+    fn worth(&self, member: &Member) -> [bool; 3] {
+        [!member.is_lost, member.is_running, self.is_met_by(member)]
+    }
+
+    pub fn compare<'m>(&self, members: &'m [Member]) -> Differences<'m> {
+        let (mut differences, mut by_name) = (Differences::default(), BTreeMap::new());
+        let mut current = Vec::from_iter(members.iter().filter(|own| own.place == Place::Current));
+        current.sort_by_key(|member| (self.worth(member), member.generation.number));
+        for member in current {
+            let worse = by_name.insert(member.replica.as_str(), member);
+            differences.duplicates.extend(worse);
+        }
+        let free = (1..).filter(|number| by_name.values().all(|member| member.number != *number));
+        differences.added = Vec::from_iter(free.take(self.replicas.saturating_sub(by_name.len())));
+
+        let mut remaining = Vec::from_iter(by_name.into_values());
+        remaining.sort_by_key(|member| member.number);
+        while remaining.len() > self.replicas
+            && let Some(index) = self.least_needed(&remaining)
+        {
+            differences.surplus.push(remaining.remove(index));
+        }
+        (differences.kept, differences.outdated) =
+            remaining.into_iter().partition(|own| self.is_met_by(own));
+        differences
+    }
+
+    /// Same as [`compare`](Self::compare), for a repair. That restores the desired replicas, and leaves stopped and lost ones alone.
+    pub fn compare_for_repair<'m>(
+        &self,
+        desired: &DesiredState,
+        members: &'m [Member],
+    ) -> Differences<'m> {
+        let should_run = |number: u32| desired.run_state(number) == Some(RunState::Running);
+        let replicas = BTreeSet::from_iter(members.iter().map(|member| &member.replica)).len();
+        let mut differences = Self { replicas, ..*self }.compare(members);
+        differences.kept.clear();
+        differences
+            .outdated
+            .retain(|member| should_run(member.number) && !member.is_lost);
+        differences
+            .duplicates
+            .retain(|member| should_run(member.number) && !member.is_lost);
+
+        let is_missing = |number: &u32| {
+            should_run(*number) && members.iter().all(|member| member.number != *number)
+        };
+        differences.added = desired.numbers().filter(is_missing).collect();
+        differences
+    }
+
+    /// Returns the index of the replica to remove. Among equal ones, it is the last one on the node with the most, so the rest stay spread.
+    fn least_needed(&self, replicas: &[&Member]) -> Option<usize> {
+        let on_node = |node| replicas.iter().filter(|other| other.node == node).count();
+        let rank = |index: &usize| {
+            let member = replicas[*index];
+            (self.worth(member), Reverse((on_node(member.node), *index)))
+        };
+        (0..replicas.len()).min_by_key(rank)
+    }
+}

@@ -1,0 +1,121 @@
+//! Turns a client's request into the one for the engine of the chosen node.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use arpanet_core::{NodeAddr, label};
+
+use super::survey::Survey;
+use crate::docker::{Binding, Settings, labels};
+use crate::model::CopiedFiles;
+use crate::model::VolumeLocation;
+use crate::model::{AnyContainer, ContainerSummary, ServiceId, Stamp, policy};
+
+const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+
+/// The decisions of a plan that change the request.
+#[derive(Debug)]
+pub(super) struct Rewrite<'a> {
+    pub(super) survey: &'a Survey,
+    pub(super) target: NodeAddr,
+    /// The bindings for the engine, if they differ from the requested ones.
+    pub(super) bindings: Option<Vec<Binding>>,
+    pub(super) files: Option<&'a CopiedFiles>,
+    /// The volumes that the container must get. It gets new ones in place of its other volumes on other nodes.
+    pub(super) volumes: &'a [&'a VolumeLocation],
+}
+
+impl Rewrite<'_> {
+    /// Returns the settings for the engine. The stamp gets what is needed to show the client its own request.
+    pub(super) fn apply(&self, mut stamp: Stamp) -> Settings {
+        let (mut settings, image) = (self.survey.request.settings.clone(), &self.survey.image);
+        if let Some(access) = policy::restricted_access(self.survey.request.labels()) {
+            let info = self.survey.nodes.info(self.target);
+            stamp.original.restricted_sockets =
+                settings.restrict_sockets(info.and_then(|info| info.restricted_socket(access)));
+        }
+        stamp.original.sources = self.replace_sources(&mut settings);
+        stamp
+            .original
+            .image
+            .clone_from(&self.survey.request.shown_image);
+        stamp.files = self.files.map(CopiedFiles::to_label).unwrap_or_default();
+        if let Some(bindings) = &self.bindings {
+            stamp.original.ports = settings.replace_bindings(bindings);
+        }
+        for volume in &self.survey.volumes {
+            let is_required = self.volumes.iter().any(|own| own.name == volume.name);
+            if !is_required && volume.node() != Some(self.target) {
+                settings.renew_volume(&volume.name);
+            }
+        }
+        if let Some(id) = image.alias_on(self.target) {
+            settings.set_image(id);
+        }
+        for (name, mounted) in &self.survey.mounted_images {
+            settings.rename_mounted_image(name, mounted.alias_on(self.target).unwrap_or(name));
+        }
+        stamp.apply(&mut settings, |name| image.has_label(name));
+        self.override_labels_of_image(&mut settings);
+        if self.is_hook_beside_replicas() {
+            settings.remove_aliases();
+        }
+        settings
+    }
+
+    /// Gives each label that only the image has its default, because an engine does not show where a label has come from.
+    ///
+    /// An image could otherwise give up the container's data, make it fail over, or add it to the service of another project.
+    fn override_labels_of_image(&self, settings: &mut Settings) {
+        let (request, image) = (&self.survey.request, &self.survey.image);
+        let socket = match request.is_global() {
+            true => policy::ENGINE_SOCKET,
+            false => policy::CLUSTER_SOCKET,
+        };
+        let defaults = [
+            (label::DISPOSABLE, "false"),
+            (label::MODE, policy::REPLICATED),
+            (label::SOCKET, socket),
+            (label::UNHEALTHY, policy::IGNORE_HEALTH),
+            (label::FAILOVER, ""),
+            (label::HOME, ""),
+            (label::NODE, ""),
+            (label::REVISION, ""),
+            (label::UPDATE, ""),
+            (label::UPDATE_TIMEOUT, ""),
+            (labels::CONFIG_HASH, ""),
+        ];
+        for (name, default) in defaults {
+            if image.has_label(name) && request.labels().setting(name).is_empty() {
+                settings.set_label(name, default);
+            }
+        }
+    }
+
+    /// Compose gives the container of a `pre_start` hook the aliases of its service, whose old replicas it regards as removed.
+    fn is_hook_beside_replicas(&self) -> bool {
+        let own = self.survey.request.labels();
+        let is_replica = |known: &ContainerSummary| {
+            known.is_running && known.service() == ServiceId::declared(own)
+        };
+        own.is_set(labels::HOOK) && self.survey.nodes.containers().any(is_replica)
+    }
+
+    /// Gives the container its copies of files, and the endpoint of its node in place of a Docker socket. Returns the requested sources.
+    fn replace_sources(&self, settings: &mut Settings) -> BTreeMap<String, String> {
+        let (info, own_socket) = (self.survey.nodes.info(self.target), &self.survey.socket);
+        let mut sockets = vec![own_socket.as_path()];
+        if policy::socket_access(self.survey.request.labels()) != Ok(None) {
+            sockets.extend(ENGINE_SOCKETS.map(Path::new));
+        }
+        let originals = self.files.iter().flat_map(|files| &files.originals);
+        let originals: Vec<PathBuf> = originals.map(|original| original.path.clone()).collect();
+        settings.replace_sources(|mount| {
+            let new = match sockets.contains(&Path::new(&mount.source)) {
+                true => info.map_or(own_socket, |info| &info.socket).clone(),
+                false => (self.files?).copy_of(&mount.source, &originals, info?.files.as_ref()?)?,
+            };
+            Some(new.to_string_lossy().into_owned())
+        })
+    }
+}

@@ -1,0 +1,136 @@
+//! The facts that the placement of a new container needs.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
+
+use arpanet_core::application::Applications;
+use arpanet_core::cluster::NodeStatus;
+use arpanet_core::network::Network;
+use arpanet_core::{AppAddr, NodeAddr};
+use serde_json::Value;
+
+use super::placed::PlacedContainer;
+use super::placement::Tie;
+use super::request::ContainerRequest;
+use crate::docker::Container;
+use crate::docker::{Json, Mount, Settings, mounts};
+use crate::model::LostContainer;
+use crate::model::PathLocation;
+use crate::model::Removals;
+use crate::model::VolumeLocation;
+use crate::model::{Node, Nodes};
+use crate::model::{ProjectFiles, Readiness};
+
+/// A tie to a network or to another container.
+#[derive(Debug, derive_more::Constructor)]
+pub struct ResolvedTie {
+    pub tie: Tie,
+    /// The end of "… runs on NODE, because it". `None` if the tie needs no warning.
+    pub cause: Option<String>,
+}
+
+/// The container that a new one replaces.
+#[derive(Debug)]
+pub enum Predecessor {
+    /// The node and its inspection.
+    Live(NodeAddr, Container),
+    Lost(Box<LostContainer>),
+}
+
+/// An image that a new container runs or mounts.
+#[derive(Debug)]
+pub struct ImageFacts {
+    /// The fields of its configuration that affect containers.
+    pub settings: Value,
+    /// Whether an engine has reported the settings.
+    pub is_known: bool,
+    /// Whether other nodes can get it by the requested name.
+    pub is_portable: bool,
+    /// The nodes that have it, each with the id by which its engine knows it, if clients know another one.
+    pub aliases: BTreeMap<NodeAddr, Option<String>>,
+}
+
+impl ImageFacts {
+    pub(super) fn alias_on(&self, node: NodeAddr) -> Option<&str> {
+        self.aliases.get(&node)?.as_deref()
+    }
+
+    /// Returns the mounts of a container with this image, which adds anonymous volumes.
+    pub fn mounts_with(&self, settings: &Settings) -> Vec<Mount> {
+        let mut mounts = settings.mounts();
+        mounts::add_anonymous(&mut mounts, &self.settings["Volumes"]);
+        mounts
+    }
+
+    /// Whether the image has a label. If no engine has reported its settings, the image may have
+    /// any label, so the result is `true`.
+    pub fn has_label(&self, name: &str) -> bool {
+        !self.is_known || self.settings["Labels"][name].is_string()
+    }
+
+    /// Whether the engine runs a health check in a container with this image. The result is `true` if that is unknown.
+    pub fn has_engine_check_with(&self, settings: &Settings) -> bool {
+        let kind = [&settings.json, &self.settings]
+            .into_iter()
+            .find_map(|config| config.field("Healthcheck").field("Test").texts().next());
+        kind.map_or(!self.is_known, |kind| kind != "NONE")
+    }
+}
+
+#[derive(Debug)]
+pub struct Survey {
+    pub request: Arc<ContainerRequest>,
+    pub entry: NodeAddr,
+    /// The socket of the entry node's endpoint.
+    pub socket: PathBuf,
+    pub started: Instant,
+    pub nodes: Nodes,
+    /// The nodes that have not responded.
+    pub unreachable: BTreeSet<NodeAddr>,
+    pub statuses: Vec<NodeStatus>,
+    pub applications: Arc<Applications>,
+    pub removals: Removals,
+    /// By their keys.
+    pub placed_containers: BTreeMap<String, PlacedContainer>,
+    pub image: ImageFacts,
+    /// The images whose files the container mounts, by the names in its request.
+    pub mounted_images: BTreeMap<String, ImageFacts>,
+    pub volumes: Vec<VolumeLocation>,
+    pub paths: Vec<PathLocation>,
+    pub files: ProjectFiles,
+    /// The container's networks that all engines have.
+    pub cluster_networks: Vec<Network>,
+    pub ties: Vec<ResolvedTie>,
+    pub predecessor: Option<Predecessor>,
+    /// The addresses by which clients can know the predecessor.
+    pub former_addresses: Vec<AppAddr>,
+}
+
+impl Survey {
+    /// Returns the node and the inspection of the predecessor, unless it is lost.
+    pub(super) fn live_predecessor(&self) -> Option<(NodeAddr, &Container)> {
+        match &self.predecessor {
+            Some(Predecessor::Live(node, inspected)) => Some((*node, inspected)),
+            _ => None,
+        }
+    }
+
+    /// Whether the container gets a copy of a path that has tied its predecessor as a writable mount.
+    pub(super) fn is_freed(&self) -> bool {
+        let is_copied = |path| matches!(self.files.mounts.get(path), Some(Readiness::Copyable(_)));
+        let mounts = self.live_predecessor().map(|(_, old)| old.mounts());
+        (mounts.iter().flatten()).any(|mount| mount.is_writable && is_copied(&mount.source))
+    }
+
+    /// Whether a node can have containers, and has not responded.
+    pub fn is_unreachable(&self, node: NodeAddr) -> bool {
+        self.unreachable.contains(&node)
+    }
+
+    pub(super) fn unreachable_nodes(&self) -> impl Iterator<Item = &Node> {
+        (self.nodes.iter()).filter(|node| self.is_unreachable(node.address))
+    }
+}

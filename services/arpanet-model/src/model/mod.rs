@@ -1,0 +1,47 @@
+//! The model of containers, services and nodes. It has no I/O. `docs/architecture/services.md` explains it.
+
+mod access;
+pub mod addresses;
+mod caller;
+mod capability;
+mod condition;
+mod data;
+mod desired;
+mod files;
+mod identity;
+mod inventory;
+mod lost;
+mod member;
+mod node;
+pub mod policy;
+mod stamp;
+mod summary;
+mod ties;
+mod transfer;
+mod volume;
+
+pub use self::access::Access;
+pub use self::caller::{Caller, CallerKind};
+pub use self::capability::Capability;
+pub use self::condition::{Condition, Defect};
+pub use self::data::{DISPOSABLE_HINT, Data, DataKind, data_of};
+pub use self::desired::{
+    DesiredState, DesiredStates, Difference, NUMBER_MARK, PendingRollout, RunState, StoredRevision,
+    by_service, merge_states, name_pattern,
+};
+pub use self::files::{CopiedFiles, Original, PathLocation, ProjectFiles, Readiness};
+pub use self::identity::{
+    AnyContainer, NO_PREDECESSOR, Place, ServiceId, revision_of, split_temporary,
+    split_temporary_of, temporary_name,
+};
+pub use self::inventory::{
+    EngineInfo, Inventory, Removal, Removals, Stop, UsedPath, Vanished, VolumeSummary, stable_hash,
+};
+pub use self::lost::LostContainer;
+pub use self::member::{Generation, Member, Order};
+pub use self::node::{Link, LinkState, Node, Nodes};
+pub use self::stamp::{OriginalRequest, Stamp, published_label};
+pub use self::summary::{ContainerSummary, Details, Protection};
+pub use self::ties::{Dependencies, Pull, means};
+pub use self::transfer::{Transfer, Transfers};
+pub use self::volume::{Disk, VolumeLocation};

@@ -1,0 +1,212 @@
+//! A container as its node describes it to the other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use arpanet_core::NodeAddr;
+use arpanet_core::application::Cause;
+use arpanet_core::application::ServingState;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{AnyContainer, Condition, Data, DataKind, Place, ServiceId};
+use crate::docker::{Labels, labels};
+
+/// A container of an [inventory](super::Inventory).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerSummary {
+    pub id: String,
+    pub name: String,
+    pub image: String,
+    /// Seconds since 1970.
+    pub created: i64,
+    /// As in an inspection, this includes paused and restarting containers.
+    pub is_running: bool,
+    /// Only those that Compose and the endpoint need. The versions of an inventory share them.
+    pub labels: Arc<Value>,
+    /// A description of its first data. `None` for a stateless container.
+    pub data: Option<String>,
+    /// `None` from a node of version 0.1.2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub details: Option<Details>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Details {
+    #[serde(flatten)]
+    pub condition: Condition,
+    /// Identifies the end of the run to which the condition refers.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub finished: String,
+    /// Whether it has ended without a command, while the agent was following it. Its restart policy can have hidden that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_exited: bool,
+    /// Whether a command has ended its last run, through an endpoint or on its engine's own socket.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopped_by_command: bool,
+    /// The list is cut if it would not fit into a record.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub data: Vec<Data>,
+    /// Its cluster networks, if it has data.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub networks: BTreeSet<String>,
+    /// Among duplicates, the container with the lowest rank is established.
+    #[serde(rename = "since")]
+    pub rank: i64,
+    /// `None` unless failover was requested for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protection: Option<Protection>,
+    /// For the original of a global service, why nodes that fit it lack its version. Each reason is the end of a sentence about the copy.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub gaps: BTreeMap<NodeAddr, String>,
+}
+
+/// The state of a container for which failover was requested.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Protection {
+    /// The nodes that have its recipe and its image. The first live one acts.
+    pub deputies: Vec<NodeAddr>,
+    /// Why it has no deputy, as a clause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
+}
+
+impl AnyContainer for ContainerSummary {
+    fn id(&self) -> &str {
+        &self.id
+    }
+
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn labels(&self) -> Labels<'_> {
+        Labels(&self.labels)
+    }
+
+    fn is_running(&self) -> bool {
+        self.is_running
+    }
+}
+
+impl ContainerSummary {
+    /// See [`Details::rank`].
+    pub fn rank(&self) -> i64 {
+        let by_creation = self.created.saturating_mul(1000);
+        (self.details.as_ref()).map_or(by_creation, |details| details.rank)
+    }
+
+    pub fn set_rank(&mut self, rank: i64) {
+        if let Some(details) = &mut self.details {
+            details.rank = rank;
+        }
+    }
+
+    pub fn condition(&self) -> Condition {
+        match &self.details {
+            Some(details) => details.condition.clone(),
+            None if self.is_running => Condition::new(ServingState::Running),
+            None => Condition::new(ServingState::Stopped),
+        }
+    }
+
+    pub fn state(&self) -> ServingState {
+        self.condition().state
+    }
+
+    /// Whether only an inspection can show that it has no [defect](super::Defect).
+    pub fn can_have_defect(&self) -> bool {
+        self.can_have_exited() || !self.state().is_running()
+    }
+
+    /// Whether the container [has exited](Details::has_exited). Also true if its node is too old to publish that.
+    pub fn can_have_exited(&self) -> bool {
+        (self.details.as_ref()).is_none_or(|details| details.has_exited)
+    }
+
+    pub fn protection(&self) -> Option<&Protection> {
+        self.details.as_ref()?.protection.as_ref()
+    }
+
+    /// See [`Details::gaps`].
+    pub fn gaps(&self) -> BTreeMap<NodeAddr, String> {
+        (self.details.as_ref())
+            .map(|details| details.gaps.clone())
+            .unwrap_or_default()
+    }
+
+    pub fn deputies(&self) -> &[NodeAddr] {
+        (self.protection()).map_or(&[], |protection| &protection.deputies)
+    }
+
+    /// Whether it runs, and has the name of its replica.
+    pub fn is_serving(&self) -> bool {
+        self.is_running && self.place() == Place::Current
+    }
+
+    /// Whether an endpoint has created it, or it has data and a cluster network.
+    pub fn is_in_cluster(&self) -> bool {
+        self.is_placed() || (self.details.iter()).any(|details| !details.networks.is_empty())
+    }
+
+    pub fn all_data(&self) -> &[Data] {
+        self.details.as_ref().map_or(&[], |details| &details.data)
+    }
+
+    /// Iterates over the [names](Data::name) of its data of one kind.
+    pub fn data_of_kind(&self, kind: DataKind) -> impl Iterator<Item = &str> {
+        let data = self.all_data().iter().filter(move |data| data.kind == kind);
+        data.map(|data| data.name.as_str())
+    }
+
+    pub fn has_data(&self, kind: DataKind, name: &str) -> bool {
+        self.data_of_kind(kind).any(|own| own == name)
+    }
+
+    /// See [`Details::is_stopped_by_command`].
+    pub fn is_stopped_by_command(&self) -> bool {
+        (self.details.as_ref()).is_some_and(|details| details.is_stopped_by_command)
+    }
+
+    /// Whether it has never run, and its [caller](super::Caller) has ended.
+    pub fn is_abandoned(&self) -> bool {
+        (self.details.as_ref())
+            .is_some_and(|details| details.condition.cause == Some(Cause::Interrupted))
+    }
+
+    /// Whether nothing has tried to start it yet.
+    pub fn is_unstarted(&self) -> bool {
+        self.state() == ServingState::Created || self.is_abandoned()
+    }
+
+    /// Whether it has the condition [`Condition::interrupted`].
+    pub fn is_interrupted(&self) -> bool {
+        (self.details.as_ref()).is_some_and(|details| details.condition == Condition::interrupted())
+    }
+
+    /// Whether `arpanet.disposable` would make it stateless.
+    pub fn has_only_anonymous_volumes(&self) -> bool {
+        (self.all_data().first()).is_some_and(|data| data.kind == DataKind::Anonymous)
+    }
+
+    /// Whether it was created to replace the other container, and still has its temporary name.
+    pub fn replaces(&self, other: &Self) -> bool {
+        self.predecessor()
+            .is_some_and(|id| other.id.starts_with(id))
+    }
+
+    /// Whether both containers would be the same one on one engine. Replicas of a service count if they would share a path there.
+    pub fn has_same_role(&self, other: &Self) -> bool {
+        let is_same_service = || {
+            let declared = ServiceId::declared(self.labels());
+            let have_services = self.service().is_some() && other.service().is_some();
+            declared.is_some() && declared == ServiceId::declared(other.labels()) && have_services
+        };
+        let number = self.labels().get(labels::NUMBER);
+        let has_same_number = !number.is_empty() && number == other.labels().get(labels::NUMBER);
+        let mut paths = self.data_of_kind(DataKind::Path);
+        let shares_path = paths.any(|path| other.has_data(DataKind::Path, path));
+        self.name == other.name || ((has_same_number || shares_path) && is_same_service())
+    }
+}

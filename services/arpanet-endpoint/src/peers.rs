@@ -24,7 +24,6 @@ use crate::services::addresses::{self, TakeTurn};
 use crate::services::aside::Postpone;
 use crate::services::aside::{self, Reinstate, Rejoin, SetAside};
 use crate::services::builder::{self, NoteHook, Remember};
-use crate::services::global::{self, Spread};
 use crate::services::ports::{self, StartAtHome};
 use crate::services::recipe::{self, ListMoveCandidates};
 use crate::services::relocation::moves::{self, SendContainer};
@@ -43,6 +42,7 @@ use crate::services::revisions::custody::{self, CheckCustody, GetTemplate, Store
 use crate::services::revisions::logs::{self, ReadPastLogs};
 use crate::services::revisions::recorder::{self, RecordService};
 use crate::services::successor::{Receive, Successor};
+use crate::services::workloads::{self, Spread};
 use crate::services::{Services, removals, spares};
 use crate::transport::IsCallOpen;
 use crate::transport::peer::PeerRequest;
@@ -118,7 +118,7 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
         Reinstate(request) => site.complete(aside::reinstate(own_services, request)).await?,
         Rejoin(request) => site.complete(aside::rejoin(own_services, request)).await?,
         Postpone(request) => site.complete(aside::postpone(own_services, request)).await?,
-        Spread(Spread { container }) => site.complete(async move { Ok(global::spread::on_request(&own_services, &container).await) }).await?,
+        Spread(Spread { container }) => site.complete(async move { Ok(workloads::spread::on_request(&own_services, &container).await) }).await?,
         Keep(Keep { container }) => site.complete(async move { spares::keep(&own_inventories, &container).await }).await?,
         Restore(Restore { key }) => site.complete(async move { spares::find(&own_inventories, &key).await }).await?,
         ReleaseKeepers(_) => {

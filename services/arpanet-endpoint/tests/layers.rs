@@ -4,11 +4,15 @@
 
 use std::path::{Path, PathBuf};
 
+/// The layers of `arpanet-model`. The compiler ensures that they use none of this crate.
+const MODEL_LAYERS: [&str; 4] = ["error", "docker", "model", "decisions"];
+
 /// Each layer may use those before it.
 const LAYERS: [&str; 16] = [
     "error",
     "docker",
     "model",
+    "decisions",
     "transport",
     "images",
     "inventory",
@@ -16,7 +20,6 @@ const LAYERS: [&str; 16] = [
     "files",
     "keepers",
     "volumes",
-    "decisions",
     "services",
     "deployments",
     "api",
@@ -27,7 +30,10 @@ const LAYERS: [&str; 16] = [
 /// Returns each line of code in a layer, with its file. Comments and tests are left out.
 fn lines_of(layer: &str) -> Vec<(PathBuf, String)> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("src")
+        .join(match MODEL_LAYERS.contains(&layer) {
+            true => "../arpanet-model/src",
+            false => "src",
+        })
         .join(layer);
     let (mut paths, mut lines) = (vec![directory.with_extension("rs"), directory], Vec::new());
     while let Some(path) = paths.pop() {
@@ -86,7 +92,7 @@ fn each_module_is_a_layer() {
 
 #[test]
 fn the_model_and_the_decisions_have_no_io() {
-    for layer in ["docker", "model", "decisions"] {
+    for layer in MODEL_LAYERS {
         assert_lacks(layer, &["async ", ".await", "std::fs"]);
     }
 }

@@ -15,7 +15,7 @@ use crate::model::{AnyContainer, ContainerSummary, DataKind, Removal, ServiceId,
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::ending::End;
 use crate::services::replacement::listing;
-use crate::services::{Services, global};
+use crate::services::{Services, workloads};
 use crate::transport::{ClusterLock, Engine, Node, RemovalOptions, Selection};
 use crate::volumes;
 
@@ -26,14 +26,14 @@ pub(super) async fn remove(
 ) -> Result<ServiceRemoval> {
     let (site, inventories) = (&services.site, &services.inventories);
     let _turn = site.lock(ClusterLock::Apply(service.clone())).await?;
-    let mut copies = global::copies(inventories, &service.to_string());
-    let is_global =
-        |known: &ContainerSummary| known.is_in_unit(&service) && global::is_original(known);
-    let _copies_lease = match !copies.is_empty() || site.nodes().containers().any(is_global) {
+    let mut copies = workloads::derived(inventories, &service.to_string());
+    let has_derived =
+        |known: &ContainerSummary| known.is_in_unit(&service) && known.workload().has_derived();
+    let _derived_lease = match !copies.is_empty() || site.nodes().containers().any(has_derived) {
         true => {
             check_not_composed(&service, &listing::list(inventories, &service).await?)?;
             let end = End::Removal { is_forced: false };
-            Some(global::end_family(inventories, service.to_string(), &end, with_volumes).await?)
+            Some(workloads::end_family(inventories, service.to_string(), &end, with_volumes).await?)
         }
         false => None,
     };

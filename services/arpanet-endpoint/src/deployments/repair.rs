@@ -17,11 +17,11 @@ use crate::model::{
     by_service,
 };
 use crate::services::Services;
-use crate::services::global;
 use crate::services::reconciler::{Duty, Wake};
 use crate::services::replacement::ending::End;
 use crate::services::replacement::members;
 use crate::services::start::Inspected;
+use crate::services::workloads;
 use crate::transport::store::{self, Stored};
 use crate::transport::{ClusterLock, LocalLock};
 
@@ -212,7 +212,7 @@ async fn repair(services: &Arc<Services>, service: &ServiceId) -> Result<()> {
                 container = known.name,
                 "removes a replica that the desired state of its service lacks"
             );
-            let _copies = global::end_copies(
+            let _copies = workloads::before_end(
                 inventories,
                 *known,
                 &End::Removal { is_forced: true },

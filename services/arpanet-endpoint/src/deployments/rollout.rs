@@ -26,10 +26,10 @@ use crate::model::{
 };
 use crate::services::creation::{self, Created};
 use crate::services::replacement::driver::Driver;
-use crate::services::replacement::ending::End;
+
 use crate::services::replacement::{groups, listing, members, readiness, sidecars};
 use crate::services::revisions::{Template, custody, recorder};
-use crate::services::{Services, global, ports, start};
+use crate::services::{Services, ports, start, workloads};
 use crate::transport::{Lease, OpenCall, RETRY_INTERVAL};
 
 /// The replicas that a rollout concerns.
@@ -212,7 +212,9 @@ impl Rollout {
             .await
             .into_iter()
             .collect::<Result<()>>()?;
-        Box::pin(self.spread()).await
+        let completed = Box::pin(workloads::complete_service(inventories, &self.service)).await;
+        Ok(completed
+            .map_err(|error| error.with_hint("correct the cause, or deploy another version"))?)
     }
 
     /// Lets the new containers take over, and removes the surplus ones. Returns the containers after the handover.
@@ -330,35 +332,6 @@ impl Rollout {
         services
             .site
             .spawn(async move { custody::notify(&shared, &service).await });
-        Ok(())
-    }
-
-    /// Gives the other nodes their copies if the service is global, and removes them if it has no replica.
-    async fn spread(&self) -> Result<()> {
-        let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
-        let (service, removals) = (self.service.clone(), inventories.removals());
-        let is_original = |known: &&ContainerSummary| {
-            global::is_original(*known)
-                && known.is_in_unit(&service)
-                && known.place() == Place::Current
-                && !removals.covers(*known)
-        };
-        let mut originals = nodes
-            .iter()
-            .filter_map(|node| Some((node.address, node.containers().find(is_original)?)));
-        if let Some((node, original)) = originals.next() {
-            let spread = global::spread(nodes.live_engine(node)?, &original.id).await;
-            spread
-                .map_err(|error| error.with_hint("correct the cause, or apply another version"))?;
-        } else if !global::copies(inventories, &service.to_string()).is_empty() {
-            global::end_family(
-                inventories,
-                service.to_string(),
-                &End::Removal { is_forced: false },
-                false,
-            )
-            .await?;
-        }
         Ok(())
     }
 

@@ -14,6 +14,7 @@ use super::tree::Tree;
 use super::{Original, Readiness};
 use crate::docker::Container;
 use crate::error::{Error, Result};
+use crate::model::Workload;
 use crate::transport::Site;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,7 +56,7 @@ impl FileBundle {
                     bundle.originals.push(original.clone());
                     bundle.mounted.push(path.into());
                 }
-                _ if all_labels.is_global() => {}
+                _ if Workload::of(all_labels).serves_own_host() => {}
                 Some(Readiness::Uncopyable(reason)) => {
                     return Err(format!("it mounts {path}, and {reason}"));
                 }

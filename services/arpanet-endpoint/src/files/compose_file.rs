@@ -37,7 +37,7 @@ pub(super) struct Outline {
     /// The files of configs and secrets.
     pub(super) files: Vec<PathBuf>,
     /// The services with `deploy.mode: global`.
-    pub(super) global_services: BTreeSet<String>,
+    pub(super) with_ignored_mode: BTreeSet<String>,
 }
 
 /// A service, from all files that mention it.
@@ -91,7 +91,7 @@ impl Outline {
             let service = services.entry(name).or_default();
             outline.add_mounts(service, settings, directory);
             if settings["deploy"]["mode"] == "global" {
-                outline.global_services.insert(name.clone());
+                outline.with_ignored_mode.insert(name.clone());
             }
             let mut links = settings["links"].items().iter();
             outline.ties_volumes |= links.any(|link| link.text().contains(':'))
@@ -246,7 +246,7 @@ mod tests {
             written: vec!["/srv/shop/www".into()],
             read_beside_volumes: vec!["/srv/shop/init".into()],
             files: vec!["/srv/key".into()],
-            global_services: BTreeSet::new(),
+            with_ignored_mode: BTreeSet::new(),
         };
         assert_eq!(outline(second), expected);
     }

@@ -135,7 +135,7 @@ impl Project {
         let mut beside_volumes = outline.read_beside_volumes.iter().chain(&outline.files);
         files.ties_volumes =
             has_new_volume && (outline.ties_volumes || beside_volumes.any(is_tied));
-        files.global_services = outline.global_services;
+        files.with_ignored_mode = outline.with_ignored_mode;
         Some(files)
     }
 }

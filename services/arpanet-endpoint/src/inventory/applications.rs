@@ -22,6 +22,7 @@ use super::{Inventories, records, vanished};
 use crate::docker::{Labels, labels};
 use crate::error::{Error, Result};
 use crate::model::RunState;
+use crate::model::Workload;
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, EngineInfo, Generation, Order, Place, Protection,
     Removals, Transfer, Transfers, VolumeSummary,
@@ -283,7 +284,7 @@ fn summarize(snapshot: &Snapshot) -> Applications {
             describe_transfer(&entries, transfers, members).or_else(|| describe_deploy(&entries));
         let all_labels = entries.iter().map(|entry| entry.container.labels());
         let mut originals = all_labels
-            .filter(|labels| !labels.is_global_copy())
+            .filter(|labels| !Workload::of(*labels).is_derived())
             .peekable();
         service.is_applied = originals.peek().is_some() && originals.all(Labels::is_applied);
         if let Some(state) = desired.get(&service.name) {
@@ -364,7 +365,7 @@ fn describe_containers(entries: &[Entry<'_>]) -> Vec<ServiceContainer> {
     entries.iter().map(describe).collect()
 }
 
-/// Adds the copies that a global service lacks, and marks the outdated ones.
+/// Adds the derived containers that a service lacks, and marks the outdated ones.
 fn add_gaps(containers: &mut Vec<ServiceContainer>, entries: &[Entry<'_>]) {
     for entry in entries
         .iter()
@@ -418,7 +419,7 @@ fn describe_deploy(entries: &[Entry<'_>]) -> Option<Deploy> {
     let kind = match latest.unwrap_or_default().order {
         _ if entries
             .iter()
-            .any(|entry| entry.container.labels().is_global()) =>
+            .any(|entry| entry.container.workload().reason_to_stay().is_some()) =>
         {
             DeployKind::Deploy
         }

@@ -57,7 +57,7 @@ pub(super) fn ports_of(
     for owner in nodes.iter() {
         for container in owner
             .containers()
-            .filter(|known| !known.labels().is_global())
+            .filter(|known| !known.workload().serves_own_host())
         {
             let labels = container.labels();
             let published = labels.home_ports();

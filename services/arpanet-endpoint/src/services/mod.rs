@@ -5,7 +5,7 @@
 //! - [`start`] starts a container with its files, [`addresses`] and [`ports`].
 //! - [`replacement`] hands a name over from one container to the next, for deploys, moves and failover.
 //! - [`relocation`] moves containers, and fails them over.
-//! - [`global`] gives each node a copy of a container, and [`aside`] keeps one that Compose has removed.
+//! - [`workloads`] derives containers from others, and [`aside`] keeps one that Compose has removed.
 //! - [`revisions`] keeps the templates, images and logs of the earlier versions of each service.
 //! - The [`reconciler`] runs everything that no request is waiting for.
 
@@ -13,9 +13,9 @@ pub(crate) mod addresses;
 pub(crate) mod aside;
 pub(crate) mod builder;
 pub(crate) mod creation;
-pub(crate) mod global;
 mod homes;
 mod image_copies;
+pub(crate) mod workloads;
 
 pub(crate) mod ports;
 pub(crate) mod recipe;

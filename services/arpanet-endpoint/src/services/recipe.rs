@@ -146,7 +146,7 @@ impl Package {
         }
     }
 
-    /// Packs the original of a global service. Its copies lack the labels by which Compose would find them.
+    /// Packs a container for those that are derived from it. They lack the labels by which Compose would find them.
     pub(super) async fn for_copies(site: &Site, inspected: Container) -> Result<Self> {
         let request = stored_request(site, &inspected).await;
         let files = FileBundle::find(site, &inspected)
@@ -219,7 +219,7 @@ impl Package {
                 Some(sidecar) => &mut self.arrival.recipe.sidecars[sidecar],
                 None => &mut self.arrival.recipe,
             };
-            // A planner of version 0.1.3 does not know this demand, and no planner knows those of sidecars.
+            // A planner of an earlier release does not know this demand.
             let demands = Demands::of(&recipe.settings);
             if let Some(cause) = nodes
                 .info(target.node)
@@ -392,7 +392,7 @@ async fn describe_candidate(
         is_single,
         can_be_job: facts.can_be_job(),
         owner: facts.owner(neighbours).map(|owner| owner.id().to_owned()),
-        is_global: labels.is_global(),
+        serves_own_host: container.workload().serves_own_host(),
         has_hook: store::contains(site, Stored::Hook, container.id()).await == Ok(true),
     }
 }

@@ -9,7 +9,6 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::Services;
-use super::global::spread::Originals;
 use super::image_copies::ImageCopies;
 use super::relocation::deputies::Deputies;
 use super::relocation::failover::Failover;
@@ -23,6 +22,7 @@ use super::revisions::recorder::Recorder;
 use super::spares::Spares;
 use super::stops::PendingStops;
 use super::sweep::Sweep;
+use super::workloads::spread::Originals;
 
 /// When a duty must look again.
 #[derive(Debug, Clone, Copy)]

@@ -3,7 +3,7 @@
 use arpanet_core::{AppAddr, NodeAddr};
 
 use super::addresses::TakeTurn;
-use super::global;
+use super::workloads;
 use crate::decisions;
 use crate::docker::Container;
 use crate::error::{Error, Result};
@@ -33,7 +33,7 @@ impl Inspected<'_> {
         parameters: &Parameters,
     ) -> Result<Change> {
         let (site, engine, container) = (&self.inventories.site, self.engine, self.container);
-        Box::pin(global::make_room(self.inventories, engine, container)).await?;
+        Box::pin(workloads::before_start(self.inventories, engine, container)).await?;
         let attempt = || self.start_once(preferred, parameters);
         match attempt().await {
             Err(error) if error.is_unavailable() => Err(error),

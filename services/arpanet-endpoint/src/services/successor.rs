@@ -12,6 +12,7 @@ use crate::docker::{Container, Settings, is_anonymous, is_docker_socket, labels}
 use crate::error::Result;
 use crate::files::copies::{self, CopiedFiles};
 use crate::files::uploads;
+use crate::model::Workload;
 use crate::model::{AnyContainer, Generation, OriginalRequest, Stamp, policy, temporary_name};
 use crate::transport::{Engine, Parameters, RemovalOptions, Site, peer_requests, retry_if_missing};
 
@@ -78,7 +79,7 @@ impl Successor<'_> {
         let files = recipe.files.install(&services.copies, &self.key).await?;
         let mut settings = recipe.settings.clone();
         let mut stamp = self.stamp(site, &recipe, from);
-        let is_global = !stamp.global.is_empty();
+        let serves_own_host = Workload::of(recipe.settings.labels()).serves_own_host();
         stamp.sidecars = sidecars;
         stamp.files = files.iter().map(CopiedFiles::to_label).collect();
         settings.set_endpoints(recipe.networks.clone());
@@ -96,18 +97,14 @@ impl Successor<'_> {
         }
         // Programs such as RabbitMQ name their data by the host name. Version 0.1.3 leaves the default one out of a recipe.
         let short_id = format!("{:.12}", recipe.id);
-        if settings.host_name().is_empty() && !settings.shares_network() && !is_global {
+        if settings.host_name().is_empty() && !settings.shares_network() && !serves_own_host {
             settings.set_host_name(&short_id);
         }
         let earlier_ids = recipe.settings.labels().get(labels::FORMER_IDS);
         let mut ids = earlier_ids.split(',').chain([&*short_id]);
         let former_id = ids.find(|id| settings.host_name() == *id);
         stamp.former_id = former_id.unwrap_or_default().to_owned();
-        if is_global {
-            stamp.reason = format!(
-                "{} has a copy of the global service's original on {from}",
-                engine.name
-            );
+        if serves_own_host {
             stamp.bound.extend(recipe.settings.labels().bound_ports());
         } else if !settings.bindings().is_empty() {
             let bindings = settings.replace_bindings(&[]);
@@ -148,9 +145,9 @@ impl Successor<'_> {
             key: self.key.clone(),
             replica: recipe.name.clone(),
             node: node.to_string(),
-            reason: format!("{node} has taken it over from {from}"),
+            reason: format!("{node} {}", Workload::of(labels).reason_for_arrival(from)),
             group: labels.get(labels::GROUP).to_owned(),
-            global: labels.get(labels::ORIGINAL).to_owned(),
+            family: labels.get(labels::ORIGINAL).to_owned(),
             project_home: labels.parse(labels::HOME).map(current),
             generation: Some(self.generation),
             former_addresses: recipe.addresses.clone(),

@@ -50,7 +50,7 @@ pub(crate) enum ClusterLock {
     /// One unhealthy container of a service or a group is restarted at a time.
     #[display("restart {_0}")]
     Restart(String),
-    /// One task changes the copies of the [global service](crate::services::global) with this family.
+    /// One task changes the [derived containers](crate::services::workloads) of this family.
     #[display("copies {_0}")]
     Copies(String),
     /// One node applies the steps of a replacement.

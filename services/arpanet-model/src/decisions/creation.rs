@@ -17,7 +17,7 @@ use super::rewrite::Rewrite;
 use super::survey::Predecessor;
 use super::survey::Survey;
 use super::ties::Ties;
-use super::{global, ownership};
+use super::{ownership, workloads};
 use crate::docker::{Settings, Volume, is_anonymous};
 use crate::error::Result;
 use crate::model::CopiedFiles;
@@ -71,14 +71,18 @@ pub fn plan(
     let lost_predecessor = check_predecessor(survey)?;
     ownership::check(survey)?;
     check_no_second_writer(survey)?;
-    let global = global::label_of_original(survey, key)?;
+    let family = workloads::label_of_original(survey, key)?;
     let placed_containers = placed::with_creations(survey, creations);
-    let hosts = describe_hosts(survey, obstacles, &placed_containers, creations);
-    let candidates = Vec::from_iter(hosts.iter().map(|host| host.candidate.clone()));
+    let hosts = describe_hosts(survey, &placed_containers, creations);
+    let mut candidates = Vec::from_iter(hosts.iter().map(|host| host.candidate.clone()));
     let publication = Publication::new(survey, &placed_containers)?;
     let succession = Succession::decide(survey, &publication)?;
     let generation = succession.generation;
     let ties = Ties::find(survey, &publication, &candidates)?;
+    let demands = Demands::of_request(request, &ties.all, obstacles);
+    for (candidate, host) in candidates.iter_mut().zip(&hosts) {
+        candidate.obstacle = host.exclusion(&demands);
+    }
     let needs = Needs {
         constraint: request.constraint.clone(),
         ties: ties.all.clone(),
@@ -116,7 +120,7 @@ pub fn plan(
         group: request.group.clone(),
         project_home: (!request.project.is_empty()).then_some(publication.project_home),
         generation,
-        global,
+        family,
         caller: request.caller.clone(),
         sidecars: request.sidecars.clone(),
         former_addresses: survey.former_addresses.clone(),
@@ -136,7 +140,7 @@ pub fn plan(
         clauses.push(format!("runs on {node_name}, because it {causes}"));
     }
     clauses.extend(ports.warnings.into_iter().chain(succession.warning));
-    clauses.extend(global::suggest_label(survey));
+    clauses.extend(workloads::suggest_label(survey));
     clauses.extend(warn_about_address(request));
     clauses.extend(warn_about_mounts(survey, node));
     clauses.extend(warn_about_memory(survey, &candidates, node));
@@ -161,16 +165,18 @@ pub fn plan(
         files,
         volumes: Vec::from_iter(volumes.iter().filter_map(|volume| volume.missing_on(node))),
         is_kept,
-        is_announced: is_kept || has_new_data || request.is_global() || !request.project.is_empty(),
+        is_announced: is_kept
+            || has_new_data
+            || request.workload().has_derived()
+            || !request.project.is_empty(),
         lost_predecessor,
         warnings: warning.into_iter().chain(data_warning).collect(),
     })
 }
 
-/// Returns all nodes, each with its obstacle for this container, and with its number of the container's replicas.
+/// Returns all nodes, each with its number of the container's replicas.
 fn describe_hosts(
     survey: &Survey,
-    obstacles: &BTreeMap<NodeAddr, String>,
     placed_containers: &[PlacedContainer],
     creations: &[Creation],
 ) -> Vec<Host> {
@@ -178,7 +184,7 @@ fn describe_hosts(
     let recent = Vec::from_iter(creations.iter().map(|creation| creation.placed.node));
     let mut hosts = Host::all(&survey.nodes, &survey.statuses, placed_containers, &recent);
     // The replicas of a service that is no longer tied are all placed again, so those of the earlier version do not count.
-    let (is_freed, demands) = (survey.is_freed(), Demands::of_request(request));
+    let is_freed = survey.is_freed();
     let is_instance = |other: &&PlacedContainer| {
         other.group == request.group
             && !other.is_replaced
@@ -186,10 +192,9 @@ fn describe_hosts(
     };
     let instances = Vec::from_iter(placed_containers.iter().filter(is_instance));
     for (host, node) in hosts.iter_mut().zip(survey.nodes.iter()) {
-        host.candidate.obstacle = match survey.is_unreachable(node.address) {
-            true => Some(node.absence().to_owned()),
-            false => (host.exclusion(&demands)).or_else(|| obstacles.get(&node.address).cloned()),
-        };
+        if survey.is_unreachable(node.address) {
+            host.candidate.obstacle = Some(node.absence().to_owned());
+        }
         let here = instances.iter().filter(|other| other.node == node.address);
         host.candidate.instances = here.count();
         // The entry node gets the project's containers with paths in any case.

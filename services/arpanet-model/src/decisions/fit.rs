@@ -1,9 +1,9 @@
-//! The one rule for where a container may run, and for which of those nodes is best. Creations, moves and deputies all use it.
+//! The one list of filters for where a container may run, and the rule for which of those nodes is best.
 //!
-//! A further constraint needs a field of [`Demands`], and a clause in [`Host::exclusion`].
+//! Creations, moves, deputies and derived containers all use them. A further constraint needs a field of [`Demands`], and an item of [`FILTERS`].
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::application::EngineFault;
 use arpanet_core::cluster::NodeStatus;
@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::moves::MoveCandidate;
 use super::placed::PlacedContainer;
+use super::placement::Tie;
 use super::placement::{Candidate, Constraint};
 use super::request::ContainerRequest;
 use crate::docker::{ApiVersion, Settings, labels};
@@ -22,6 +23,93 @@ use crate::model::{Node, Nodes};
 
 /// The memory that a new container is assumed to use, until its node has reported the real value.
 pub(super) const ASSUMED_MEMORY_BYTES: u64 = 128 << 20;
+
+/// The way in which a node would get a container.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Purpose {
+    /// A client requests it.
+    Creation,
+    /// It moves or fails over, so the node must take part in a replacement.
+    #[default]
+    Succession,
+    /// It is [derived](crate::model::Workload::is_derived) from another one, and serves that node, also if the node is drained.
+    Derivation,
+}
+
+/// Returns why a node cannot run a container, as the end of a sentence about the node.
+type Filter = fn(&Host, &Demands) -> Option<String>;
+
+/// The first filter that excludes a node gives the reason.
+const FILTERS: &[Filter] = &[
+    cannot_replace,
+    |host, demands| {
+        host.candidate
+            .obstacle
+            .clone()
+            .filter(|_| demands.purpose != Purpose::Derivation)
+    },
+    |host, demands| {
+        let is_full = host.info.as_ref()?.fault() == Some(EngineFault::DiskFull);
+        host.candidate
+            .impairment
+            .clone()
+            .filter(|_| is_full && demands.purpose == Purpose::Succession)
+    },
+    lacks_api_version,
+    |host, demands| {
+        let architecture = &host.info.as_ref()?.architecture;
+        (!demands.architecture.is_empty() && demands.architecture != *architecture)
+            .then(|| format!("has the architecture {architecture}"))
+    },
+    |host, demands| {
+        host.missing_runtimes
+            .contains(&demands.runtime)
+            .then(|| format!("does not have the runtime {}", demands.runtime))
+    },
+    |host, demands| {
+        (1..demands.cpus)
+            .contains(&host.cpus)
+            .then(|| format!("has only {} CPUs", host.cpus))
+    },
+    |host, demands| lacks_restriction(host.info.as_ref()?, demands),
+    Host::violation,
+    |host, demands| {
+        demands
+            .image_obstacles
+            .get(&host.candidate.address)
+            .cloned()
+    },
+    |host, demands| host.candidate.missing_tie(&demands.ties),
+    |host, demands| {
+        demands
+            .sidecars
+            .iter()
+            .find_map(|sidecar| host.exclusion(sidecar))
+    },
+];
+
+fn cannot_replace(host: &Host, demands: &Demands) -> Option<String> {
+    let info = host.info.as_ref().filter(|_| host.is_up)?;
+    let reason = match demands.purpose {
+        Purpose::Creation => return None,
+        Purpose::Derivation if info.capability() >= Capability::KEEPERS => return None,
+        Purpose::Succession if info.is_hidden => "has an engine that does not respond",
+        Purpose::Succession if info.replaces_containers => {
+            info.is_podman.then_some("has Podman")?
+        }
+        _ => "has an earlier version of arpanet2",
+    };
+    Some(reason.to_owned())
+}
+
+fn lacks_api_version(host: &Host, demands: &Demands) -> Option<String> {
+    let api = host.info.as_ref()?.api;
+    let too_new = demands.min_version.filter(|version| *version > api.max);
+    let version = too_new.or(demands
+        .client_version
+        .filter(|version| !api.contains(*version)))?;
+    Some(format!("accepts the API versions {api}, not {version}"))
+}
 
 /// What a container needs of any node. A node of version 0.1.3 sends only the first two fields.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -47,6 +135,17 @@ pub struct Demands {
     /// The architecture of its present node, because a successor keeps the image. Empty for a new container.
     #[serde(skip)]
     pub architecture: String,
+    #[serde(skip)]
+    pub purpose: Purpose,
+    /// Why nodes cannot get the image of a new container.
+    #[serde(skip)]
+    image_obstacles: BTreeMap<NodeAddr, String>,
+    /// What a new container uses that only some nodes have. An existing one cannot leave its node with such a thing.
+    #[serde(skip)]
+    ties: Vec<Tie>,
+    /// The demands of the sidecars that come with it. In a move, each container of a party has its own instead.
+    #[serde(skip)]
+    pub sidecars: Vec<Demands>,
 }
 
 impl Demands {
@@ -66,8 +165,15 @@ impl Demands {
     }
 
     /// Describes a new container. As on one engine, an old engine may ignore its settings, unless these select its data.
-    pub(super) fn of_request(request: &ContainerRequest) -> Self {
+    pub(super) fn of_request(
+        request: &ContainerRequest,
+        ties: &[Tie],
+        image_obstacles: &BTreeMap<NodeAddr, String>,
+    ) -> Self {
         Self {
+            purpose: Purpose::Creation,
+            ties: ties.to_vec(),
+            image_obstacles: image_obstacles.clone(),
             min_version: request.settings.min_version_for_data(),
             client_version: request.parameters.version,
             ..Self::of(&request.settings)
@@ -80,6 +186,8 @@ fn restricted_socket_of(settings: &Settings) -> Option<String> {
 }
 
 /// Returns why a node would give a container more rights than its creator has, as the end of a sentence about the node.
+///
+/// The sender of a recipe repeats this filter, because the planner of an earlier release lacks it.
 pub fn lacks_restriction(info: &EngineInfo, demands: &Demands) -> Option<String> {
     let socket = &demands.socket;
     let cause = if !socket.is_empty() && !info.restricted_sockets.contains_key(socket) {
@@ -128,6 +236,7 @@ pub struct Host {
     /// Its obstacle applies to all containers.
     pub candidate: Candidate,
     pub info: Option<EngineInfo>,
+    is_up: bool,
     /// Zero if the node has not reported its resources.
     cpus: u64,
     pub(super) free_disk: u64,
@@ -144,6 +253,7 @@ impl Host {
         Self {
             candidate,
             info: None,
+            is_up: true,
             cpus: 0,
             free_disk: 0,
             missing_runtimes: BTreeSet::new(),
@@ -200,7 +310,7 @@ impl Host {
                 .or_else(|| has_bad_link.then(|| "loses packets".to_owned()));
             host.cpus = resources.cpus.into();
             host.free_disk = (resources.disk_bytes).saturating_sub(resources.disk_used_bytes);
-            host.info = node.info().cloned();
+            (host.info, host.is_up) = (node.info().cloned(), node.engine.is_some());
             if let Some(info) = node.info().filter(|info| !info.runtimes.is_empty()) {
                 host.missing_runtimes = &runtimes - &info.runtimes;
             }
@@ -209,51 +319,18 @@ impl Host {
         nodes.iter().map(describe).collect()
     }
 
-    /// Restricts the result of [`all`](Self::all) for the targets of moves and for deputies. These must also take part in a replacement.
-    pub fn adapt_to_successors<L: Link>(hosts: &mut [Self], nodes: &Nodes<L>) {
-        for (host, node) in hosts.iter_mut().zip(nodes.iter()) {
-            let obstacle = match node.info().filter(|_| node.engine.is_some()) {
-                Some(info) if info.is_hidden => Some(node.absence()),
-                Some(info) if !info.replaces_containers => {
-                    Some("has an earlier version of arpanet2")
-                }
-                Some(info) if info.is_podman => Some("has Podman"),
-                _ => None,
-            };
-            let candidate = &mut host.candidate;
-            let is_full = node.is(|info| info.fault() == Some(EngineFault::DiskFull));
-            candidate.obstacle = (obstacle.map(str::to_owned))
-                .or(candidate.obstacle.take())
-                .or_else(|| candidate.impairment.clone().filter(|_| is_full));
-            // A move needs free memory, so it would be impossible to a node that reports none.
-            if host.cpus == 0 {
-                candidate.free_memory = u64::MAX;
-            }
+    /// Prepares the result of [`all`](Self::all) for the planner of moves, which reports the obstacles that apply to all containers.
+    pub fn prepare_for_moves(&mut self) {
+        self.candidate.obstacle = self.exclusion(&Demands::default());
+        // A move needs free memory, so it would be impossible to a node that reports none.
+        if self.cpus == 0 {
+            self.candidate.free_memory = u64::MAX;
         }
     }
 
     /// Returns why the node cannot run a container, as the end of a sentence about the node.
     pub fn exclusion(&self, demands: &Demands) -> Option<String> {
-        let by_engine = |info: &EngineInfo| {
-            let (api, architecture) = (info.api, &info.architecture);
-            let too_new = demands.min_version.filter(|version| *version > api.max);
-            let unsupported = (demands.client_version).filter(|version| !api.contains(*version));
-            if let Some(version) = too_new.or(unsupported) {
-                Some(format!("accepts the API versions {api}, not {version}"))
-            } else if !demands.architecture.is_empty() && demands.architecture != *architecture {
-                Some(format!("has the architecture {architecture}"))
-            } else if self.missing_runtimes.contains(&demands.runtime) {
-                Some(format!("does not have the runtime {}", demands.runtime))
-            } else {
-                let lacks_cpus = (1..demands.cpus).contains(&self.cpus);
-                lacks_cpus
-                    .then(|| format!("has only {} CPUs", self.cpus))
-                    .or_else(|| lacks_restriction(info, demands))
-            }
-        };
-        (self.candidate.obstacle.clone())
-            .or_else(|| self.info.as_ref().and_then(by_engine))
-            .or_else(|| self.violation(demands))
+        FILTERS.iter().find_map(|filter| filter(self, demands))
     }
 
     /// The part of [`exclusion`](Self::exclusion) that the label `arpanet.node` causes.

@@ -11,14 +11,13 @@
 //! | Can the service API use a name that it derives? | [`ownership`] |
 //! | Which replicas does an `apply` change? | [`replicas`] |
 //! | What has Compose added to a desired state? | [`recording`] |
-//! | Which nodes need a copy of a global service? | [`global`] |
+//! | Which nodes need a derived container? | [`workloads`] |
 //! | Which containers move, and where to? | [`moves`] |
 //! | What is the next step of a replacement? | [`steps`] |
 
 pub mod creation;
 pub mod duplicates;
 pub mod fit;
-pub mod global;
 pub mod moves;
 pub mod overlap;
 pub mod ownership;
@@ -35,3 +34,4 @@ mod rewrite;
 pub mod steps;
 pub mod survey;
 mod ties;
+pub mod workloads;

@@ -46,8 +46,9 @@ pub struct MoveCandidate {
     pub has_hook: bool,
     /// The id of its [owner](super::portability::PortabilityFacts::owner).
     pub owner: Option<String>,
-    /// Whether it belongs to a global service. A drain leaves it without a word.
-    pub is_global: bool,
+    /// Whether it [serves its own host](crate::model::Workload::serves_own_host). A drain skips it silently.
+    #[serde(rename = "is_global")]
+    pub serves_own_host: bool,
 }
 
 impl MoveCandidate {

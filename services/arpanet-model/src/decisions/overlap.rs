@@ -7,13 +7,11 @@ use super::publication::Publication;
 use super::survey::Survey;
 use crate::docker::{Container, Labels, Settings, Status, labels};
 use crate::error::{Error, Result};
+use crate::model::Workload;
 use crate::model::{
     AnyContainer, Capability, ContainerSummary, DISPOSABLE_HINT, Data, DataKind, Defect,
     Dependencies, Generation, Order, Place, ServiceId, data_of, policy,
 };
-
-/// The obstacle of a global service.
-pub(super) const GLOBAL: &str = "it runs once on each host";
 
 /// Everything of a container that its successor could collide with.
 #[derive(Debug)]
@@ -36,8 +34,8 @@ impl Footprint<'_> {
         let mut features = self.dependencies.host_features.iter();
         Some(if let Some(data) = self.data.first() {
             format!("both would use {data}")
-        } else if policy::is_global(labels) == Ok(true) {
-            GLOBAL.to_owned()
+        } else if let Some(reason) = Workload::of(labels).reason_to_stay() {
+            reason.to_owned()
         } else if is_fixed_by_label || self.settings.has_fixed_endpoint_address() {
             "it has a fixed address".to_owned()
         } else if let Some(feature) = features.find(|feature| feature.is_exclusive) {
@@ -243,7 +241,9 @@ fn obstacle_of_earlier(earlier: &ContainerSummary) -> Option<String> {
     let (name, labels) = (&earlier.name, earlier.labels());
     match &earlier.data {
         Some(data) => Some(format!("{name} uses {data}")),
-        None if labels.is_global() => Some(format!("{name} belongs to a global service")),
+        None if earlier.workload().serves_own_host() => {
+            Some(format!("{name} runs once on each host"))
+        }
         None => (labels.is_set(labels::PORTS) && labels.home_ports().is_none())
             .then(|| format!("{name} does not share its ports")),
     }

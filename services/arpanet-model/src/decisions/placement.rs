@@ -8,8 +8,7 @@
 //! 4. Among those, the fewest containers of the service decide, then the fewest containers, the most free memory, and the lowest address.
 //!
 //! ```
-//! use arpanet_endpoint::placement::{Candidate, Needs, place};
-//!
+//! # use arpanet_model::decisions::placement::{Candidate, Needs, place};
 //! let mut nodes = [Candidate::new("0.1".parse()?, "node1"), Candidate::new("0.2".parse()?, "node2")];
 //! nodes[0].instances = 1;
 //! assert_eq!(place(&Needs::default(), &nodes)?.node, nodes[1].address);
@@ -67,6 +66,12 @@ impl Candidate {
             containers: 0,
             free_memory: 0,
         }
+    }
+
+    /// Returns the first of these objects that it lacks, as the end of a sentence about it.
+    pub(super) fn missing_tie(&self, ties: &[Tie]) -> Option<String> {
+        let missing = ties.iter().find(|tie| !tie.nodes.contains(&self.address))?;
+        Some(format!("does not have {}", missing.object))
     }
 
     pub(super) fn properties(&self) -> NodeProperties<'_> {
@@ -175,12 +180,11 @@ pub fn place(needs: &Needs, candidates: &[Candidate]) -> Result<Placement> {
     })
 }
 
+/// The endpoint has applied all its filters already. Other callers have only these.
 fn exclusion(needs: &Needs, node: &Candidate) -> Option<String> {
-    let mut ties = needs.ties.iter();
-    let missing = ties.find(|tie| !tie.nodes.contains(&node.address));
     (node.obstacle.clone())
         .or_else(|| needs.constraint.violation(node.properties()))
-        .or_else(|| missing.map(|tie| format!("does not have {}", tie.object)))
+        .or_else(|| node.missing_tie(&needs.ties))
 }
 
 fn refusal(needs: &Needs, excluded: &[String]) -> Error {

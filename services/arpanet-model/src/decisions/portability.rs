@@ -8,7 +8,7 @@ use arpanet_core::network::Network;
 use arpanet_core::{NodeAddr, label};
 use serde_json::json;
 
-use super::overlap::{Footprint, GLOBAL, name_obstacle};
+use super::overlap::{Footprint, name_obstacle};
 use super::ports;
 use crate::docker::{Container, Settings, Status};
 use crate::error::Result;
@@ -85,8 +85,8 @@ impl PortabilityFacts {
         let data = container.data();
         Some(if !container.is_placed() {
             "it was not created through the cluster endpoint".to_owned()
-        } else if container.labels().is_global() {
-            GLOBAL.to_owned()
+        } else if let Some(reason) = container.workload().reason_to_stay() {
+            reason.to_owned()
         } else if let Some(path) = data.iter().find(|data| data.kind == DataKind::Path) {
             format!("it uses {path}")
         } else if container.labels().is_one_off() {

@@ -62,7 +62,10 @@ impl<'a> Publication<'a> {
         let can_forward = (survey.nodes.info(home)).is_some_and(|info| info.forwards_ports);
         let outdated = (!can_forward && !others.is_empty())
             .then(|| "on a node whose version does not forward ports".to_owned());
-        let on_each_host = request.is_global().then(|| "on each host".to_owned());
+        let on_each_host = request
+            .workload()
+            .serves_own_host()
+            .then(|| "on each host".to_owned());
         let engine_feature = on_each_host
             .or_else(|| ports::engine_feature(settings, &others, networks, &for_ingress))
             .or(outdated);
@@ -146,8 +149,10 @@ impl<'a> Publication<'a> {
         plan.bindings =
             (remaining.len() < request.ports.bindings.len()).then(|| remaining.to_vec());
         let opening = if is_bound { node } else { self.home };
-        plan.warnings
-            .extend(self.warn(opening).filter(|_| !request.is_global()));
+        plan.warnings.extend(
+            self.warn(opening)
+                .filter(|_| !request.workload().serves_own_host()),
+        );
         Ok(plan)
     }
 

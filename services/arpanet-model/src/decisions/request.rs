@@ -10,6 +10,7 @@ use crate::docker::Parameters;
 use crate::docker::{Labels, Mount, Settings, labels};
 use crate::error::Result;
 use crate::model::Caller;
+use crate::model::Workload;
 use crate::model::{Dependencies, ServiceId, policy, split_temporary};
 
 #[derive(Debug)]
@@ -66,11 +67,11 @@ impl ContainerRequest {
     }
 
     pub fn is_disposable(&self) -> bool {
-        policy::is_disposable(self.labels()) == Ok(true) || self.is_global()
+        policy::is_disposable(self.labels()) == Ok(true) || self.workload().serves_own_host()
     }
 
-    pub fn is_global(&self) -> bool {
-        policy::is_global(self.labels()) == Ok(true)
+    pub fn workload(&self) -> Workload {
+        Workload::of(self.labels())
     }
 
     /// Whether the service API requests it, and not a client that stops its predecessor and starts it.
@@ -90,10 +91,12 @@ impl ContainerRequest {
         names.filter(|name| !name.is_empty()).collect()
     }
 
-    /// Returns the bind mounts whose content differs between hosts. Writable ones are first; a global service has none.
+    /// Returns the bind mounts whose content differs between hosts. Writable ones are first; a container that serves its own host has none.
     pub fn paths(&self) -> Vec<Mount> {
         let mut paths = self.mounts.clone();
-        paths.retain(|mount| mount.is_host_path() && !(mount.is_writable && self.is_global()));
+        paths.retain(|mount| {
+            mount.is_host_path() && !(mount.is_writable && self.workload().serves_own_host())
+        });
         paths.sort_by_key(|mount| !mount.is_writable);
         paths
     }

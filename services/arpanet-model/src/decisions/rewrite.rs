@@ -8,6 +8,7 @@ use arpanet_core::{NodeAddr, label};
 use super::survey::Survey;
 use crate::docker::{Binding, Settings, labels};
 use crate::model::CopiedFiles;
+use crate::model::DEFAULT_MODE;
 use crate::model::VolumeLocation;
 use crate::model::{AnyContainer, ContainerSummary, ServiceId, Stamp, policy};
 
@@ -68,13 +69,13 @@ impl Rewrite<'_> {
     /// An image could otherwise give up the container's data, make it fail over, or add it to the service of another project.
     fn override_labels_of_image(&self, settings: &mut Settings) {
         let (request, image) = (&self.survey.request, &self.survey.image);
-        let socket = match request.is_global() {
+        let socket = match request.workload().serves_own_host() {
             true => policy::ENGINE_SOCKET,
             false => policy::CLUSTER_SOCKET,
         };
         let defaults = [
             (label::DISPOSABLE, "false"),
-            (label::MODE, policy::REPLICATED),
+            (label::MODE, DEFAULT_MODE),
             (label::SOCKET, socket),
             (label::UNHEALTHY, policy::IGNORE_HEALTH),
             (label::FAILOVER, ""),

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use crate::error::Result;
+use crate::model::Workload;
 use crate::model::{Generation, Member, Order, Place};
 
 /// The number of a node's containers that take a step at a time. It is low, because each successor needs memory beside its predecessor.
@@ -103,7 +104,8 @@ impl<'a> Situation<'a> {
             action == Action::Launch && !self.in_place(Place::Current).any(is_peer);
         let is_rollback = action == Action::Rename(Place::Failed)
             || self.in_place(Place::Failed).next().is_some();
-        let is_parallel = (first.is_from_api && !first.is_in_group) || action == Action::Remove;
+        let is_parallel = (first.is_from_api && first.workload != Workload::GroupMember)
+            || action == Action::Remove;
         if !is_parallel || is_first_launch || is_rollback {
             return Vec::new();
         }

@@ -58,7 +58,7 @@ impl<'a> Ties<'a> {
             causes: Vec::from_iter(survey.ties.iter().filter_map(|found| found.cause.clone())),
             has_port_tie: false,
         };
-        if request.is_global() {
+        if request.workload().serves_own_host() {
             ties.add_files_of_project();
             return Ok(ties);
         }
@@ -139,7 +139,7 @@ impl<'a> Ties<'a> {
         self.causes.extend(cause.filter(|_| is_of_compose));
     }
 
-    /// The other paths of a global service are those of each host.
+    /// The other paths of a container that serves its own host are those of each host.
     fn add_files_of_project(&mut self) {
         for readiness in self.survey.files.mounts.values() {
             if let Readiness::Copyable(original) = readiness {
@@ -214,10 +214,10 @@ impl<'a> Ties<'a> {
         let mut preferences = Vec::new();
         let mut prefer =
             |node, reason: &str| preferences.push(Preference::new(node, reason.to_owned()));
-        if request.is_global() {
+        if let Some(reason) = request.workload().reason_to_prefer_origin() {
             let earlier = survey.live_predecessor().map(|(node, _)| node);
             for node in earlier.into_iter().chain([survey.entry]) {
-                prefer(node, "has the original of a global service");
+                prefer(node, reason);
             }
             return preferences;
         }

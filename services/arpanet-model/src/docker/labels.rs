@@ -37,7 +37,7 @@ pub const CALLER: &str = "arpanet.placement.caller";
 pub const REQUEST: &str = "arpanet.placement.request";
 /// The ids by which clients can still know a container that has moved or was restored, separated by commas.
 pub const FORMER_IDS: &str = "arpanet.placement.former-ids";
-/// Marks a container of a global service. The value is the key of its original, a space, and its [family](crate::model::AnyContainer::family).
+/// Marks an original and the containers that are [derived](crate::model::Workload::is_derived) from it. The value is the key of the original, a space, and its [family](crate::model::AnyContainer::family).
 pub const ORIGINAL: &str = "arpanet.placement.original";
 /// The keys of the sidecars that have moved with the container, separated by commas.
 pub const SIDECARS: &str = "arpanet.placement.sidecars";
@@ -201,15 +201,6 @@ impl<'a> Labels<'a> {
         self.get(ORIGINAL).split_once(' ')
     }
 
-    /// Whether it is the original of a global service, or a copy of that.
-    pub fn is_global(self) -> bool {
-        self.original().is_some()
-    }
-
-    pub fn is_global_copy(self) -> bool {
-        self.original().is_some_and(|(key, _)| key != self.get(ID))
-    }
-
     /// Iterates over the keys in [`SIDECARS`].
     pub fn sidecars(self) -> impl Iterator<Item = &'a str> {
         self.get(SIDECARS).split(',').filter(|key| !key.is_empty())
@@ -234,7 +225,7 @@ impl<'a> Labels<'a> {
         self.has_revision() && self.get(label::REVISION) == self.get(CONFIG_HASH)
     }
 
-    /// Whether a container is [applied](Self::is_applied), or is a copy of a global service that is. Its variables request no address.
+    /// Whether a container is [applied](Self::is_applied), or is derived from one that is. Its variables request no address.
     pub fn has_revision(self) -> bool {
         self.is_set(label::REVISION)
     }

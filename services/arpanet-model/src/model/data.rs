@@ -1,12 +1,13 @@
 //! The one rule for data: a container has data if it has a named volume of any driver, a writable bind mount, or an anonymous volume.
 //!
-//! The paths and anonymous volumes of a global service are no data, because each host has its own.
+//! The exception is a container that [serves its own host](Workload::serves_own_host).
 
 use std::collections::BTreeSet;
 
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
+use super::Workload;
 use super::policy;
 use crate::docker::{Container, Labels, Mount};
 
@@ -54,7 +55,7 @@ pub fn data_of(mounts: &[Mount], labels: Labels<'_>) -> Vec<Data> {
 impl DataKind {
     /// Returns `None` for a mount that is no data of a container with these labels.
     fn of(mount: &Mount, labels: Labels<'_>) -> Option<Self> {
-        if (mount.is_anonymous() || mount.is_bind()) && policy::is_global(labels) == Ok(true) {
+        if (mount.is_anonymous() || mount.is_bind()) && Workload::of(labels).serves_own_host() {
             None
         } else if mount.is_anonymous() {
             (policy::is_disposable(labels) != Ok(true)).then_some(Self::Anonymous)

@@ -76,8 +76,8 @@ pub struct ProjectFiles {
     pub mounts: BTreeMap<String, Readiness>,
     /// Whether a container with a volume of the project can need the entry node.
     pub ties_volumes: bool,
-    /// The services with `deploy.mode: global`.
-    pub global_services: BTreeSet<String>,
+    /// The services with a `deploy.mode` that Compose ignores.
+    pub with_ignored_mode: BTreeSet<String>,
 }
 
 /// The property that an earlier use of a path shares with a new container. The closest relation is first.

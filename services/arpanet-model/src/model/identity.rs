@@ -4,6 +4,7 @@ use arpanet_core::label;
 use arpanet_core::replacement::Suffix;
 
 use super::Generation;
+use super::Workload;
 use super::{Caller, stable_hash};
 use crate::docker::{Container, Labels, labels};
 
@@ -52,7 +53,7 @@ impl ServiceId {
     pub fn of(name: &str, labels: Labels<'_>) -> Self {
         // Each container of an image that Compose has built inherits the project and the service, but not the hash.
         let is_in_project = labels.is_set(labels::PROJECT)
-            && (labels.is_set(labels::CONFIG_HASH) || labels.is_global_copy());
+            && (labels.is_set(labels::CONFIG_HASH) || Workload::of(labels).is_derived());
         let declared = Self::declared(labels).filter(|_| is_in_project);
         match (declared, labels.service()) {
             _ if labels.is_one_off() => Self::Single(name.to_owned()),
@@ -212,6 +213,10 @@ pub trait AnyContainer {
         Generation::of(self.labels())
     }
 
+    fn workload(&self) -> Workload {
+        Workload::of(self.labels())
+    }
+
     /// Returns the time in its key, in nanoseconds since 1970, or else 0.
     fn placed_at(&self) -> u64 {
         labels::time_of_id(self.key()).unwrap_or_default()
@@ -246,7 +251,7 @@ pub trait AnyContainer {
         (has_ingress || !matches!(service, ServiceId::Single(_))).then_some(service)
     }
 
-    /// Returns the name by which the copies of a global service outlast their original: that of its service in a project, or else its own.
+    /// Returns the name by which [derived](Workload::is_derived) containers outlast their original: that of its service in a project, or else its own.
     fn family(&self) -> String {
         match self.labels().original() {
             Some((_, family)) => family.to_owned(),
@@ -255,10 +260,10 @@ pub trait AnyContainer {
     }
 
     /// Returns the containers that are replaced and rolled back together with it. Outside of a project, each name is on its own,
-    /// and so is each copy of a global service.
+    /// and so is each derived container.
     fn unit(&self) -> ServiceId {
         match ServiceId::of(self.name(), self.labels()) {
-            service @ ServiceId::InProject { .. } if !self.labels().is_global_copy() => service,
+            service @ ServiceId::InProject { .. } if !self.workload().is_derived() => service,
             _ => ServiceId::Single(Place::of(self.name(), self.labels(), false).0.to_owned()),
         }
     }

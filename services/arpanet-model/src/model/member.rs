@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::Caller;
+use super::Workload;
 use super::{AnyContainer, ContainerSummary, Place, addresses};
 use crate::docker::{Container, Json, Labels, Status, labels};
 
@@ -105,8 +106,7 @@ pub struct Member {
     pub has_sidecars: bool,
     /// See [`Labels::is_applied`].
     pub is_applied: bool,
-    /// Whether it has a [membership](Labels::membership).
-    pub is_in_group: bool,
+    pub workload: Workload,
     pub former_addresses: Vec<AppAddr>,
     pub has_started: bool,
     pub is_running: bool,
@@ -153,7 +153,7 @@ impl Member {
             is_from_api: Caller::is_api(container.labels()) || container.labels().is_applied(),
             has_sidecars: container.labels().sidecars().next().is_some(),
             is_applied: container.labels().is_applied(),
-            is_in_group: container.labels().membership().is_some(),
+            workload: container.workload(),
             former_addresses: addresses::of_label(container.labels()),
             has_started: container.is_running(),
             is_running: container.is_running(),

@@ -19,6 +19,7 @@ mod summary;
 mod ties;
 mod transfer;
 mod volume;
+mod workload;
 
 pub use self::access::Access;
 pub use self::caller::{Caller, CallerKind};
@@ -45,3 +46,4 @@ pub use self::summary::{ContainerSummary, Details, Protection};
 pub use self::ties::{Dependencies, Pull, means};
 pub use self::transfer::{Transfer, Transfers};
 pub use self::volume::{Disk, VolumeLocation};
+pub use self::workload::{DEFAULT_MODE, Workload};

@@ -6,12 +6,13 @@ use arpanet_core::label;
 use arpanet_core::relocation::FailoverSettings;
 
 use super::Access;
+use super::Workload;
 use crate::docker::Labels;
 use crate::error::{Error, Result};
 
 pub const START_FIRST: &str = "start-first";
 pub const STOP_FIRST: &str = "stop-first";
-pub const REPLICATED: &str = "replicated";
+
 pub const CLUSTER_SOCKET: &str = "cluster";
 pub const ENGINE_SOCKET: &str = "engine";
 pub const IGNORE_HEALTH: &str = "ignore";
@@ -20,7 +21,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(60);
 const MAX_GROUP_CHARACTERS: usize = 63;
 
 /// Returns the meaning of a label's value, or `None` without a value. `values` has the meanings; the hint names the first value of each.
-fn choose<T: Copy + PartialEq>(
+pub(super) fn choose<T: Copy + PartialEq>(
     labels: Labels<'_>,
     name: &str,
     values: &[(&str, T)],
@@ -67,8 +68,8 @@ pub fn socket_access(labels: Labels<'_>) -> Result<Option<Access>> {
         (CLUSTER_SOCKET, Some(Access::Container)),
         (ENGINE_SOCKET, None),
     ];
-    // With the endpoint, each agent of a global service would see the containers of all hosts.
-    let default = (is_global(labels) != Ok(true)).then_some(Access::Container);
+    // With the endpoint, the agent of each host would see the containers of all hosts.
+    let default = (!Workload::of(labels).serves_own_host()).then_some(Access::Container);
     Ok(choose(labels, label::SOCKET, &values)?.unwrap_or(default))
 }
 
@@ -77,12 +78,6 @@ pub fn restricted_access(labels: Labels<'_>) -> Option<Access> {
     socket_access(labels)
         .ok()?
         .filter(|access| access.is_restricted())
-}
-
-/// Reads `arpanet.mode`. A command or a hook of a global service runs only once.
-pub fn is_global(labels: Labels<'_>) -> Result<bool> {
-    let values = [("global", true), (REPLICATED, false)];
-    Ok(choose(labels, label::MODE, &values)? == Some(true) && !labels.is_command())
 }
 
 /// Reads `arpanet.disposable`.
@@ -97,7 +92,8 @@ pub fn fails_over(labels: Labels<'_>) -> Result<Option<bool>> {
 
 /// Whether its label requests failover for a container, or else the setting for restart policies can.
 pub fn requests_failover(labels: Labels<'_>, settings: FailoverSettings) -> bool {
-    !labels.is_global() && (fails_over(labels).ok().flatten()).unwrap_or(settings.by_restart_policy)
+    Workload::of(labels).reason_to_stay().is_none()
+        && (fails_over(labels).ok().flatten()).unwrap_or(settings.by_restart_policy)
 }
 
 /// Reads `arpanet.update.timeout`.
@@ -141,7 +137,7 @@ fn validate_group(labels: Labels<'_>) -> Result<()> {
 
 /// Fails for the first of these labels that has an invalid value.
 pub fn validate(labels: Labels<'_>) -> Result<()> {
-    is_global(labels)?;
+    Workload::parse_mode(labels)?;
     socket_access(labels)?;
     is_disposable(labels)?;
     update_timeout(labels)?;

@@ -71,7 +71,7 @@ pub struct Stamp {
     pub former_id: String,
     pub files: String,
     /// See [`labels::ORIGINAL`].
-    pub global: String,
+    pub family: String,
     pub sidecars: Vec<String>,
     pub original: OriginalRequest,
     /// The ports that open on the container's home node.
@@ -103,7 +103,7 @@ impl Stamp {
             (label::FORMER_ADDRESSES, Some(former_addresses)),
             (labels::FORMER_IDS, Some(self.former_id)),
             (labels::FILES, Some(self.files)),
-            (labels::ORIGINAL, Some(self.global)),
+            (labels::ORIGINAL, Some(self.family)),
             (labels::SIDECARS, Some(self.sidecars.join(","))),
             (labels::REQUEST, Some(self.original.into_label(&self.key))),
             (label::PUBLISHED, published),

@@ -56,7 +56,7 @@ pub struct Details {
     /// `None` unless failover was requested for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protection: Option<Protection>,
-    /// For the original of a global service, why nodes that fit it lack its version. Each reason is the end of a sentence about the copy.
+    /// Why nodes lack a current container that is [derived](super::Workload::has_derived) from it. Each reason is the end of a sentence about that.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub gaps: BTreeMap<NodeAddr, String>,
 }

@@ -35,8 +35,8 @@ impl Viewer {
 
     /// Removes the containers of a list that the client must not see.
     pub(crate) fn apply(self, all: &mut Vec<Container>) {
-        // Compose would take the copies of a global service for surplus replicas.
-        all.retain(|listed| self != Self::Compose || !listed.labels().is_global_copy());
+        // Compose would take derived containers for surplus replicas.
+        all.retain(|listed| self != Self::Compose || !listed.workload().is_derived());
         if self == Self::Searcher || all.iter().all(|listed| listed.place() == Place::Current) {
             return;
         }

@@ -27,11 +27,11 @@ use crate::files::{copies, uploads};
 use crate::inventory::{Found, Inventories};
 use crate::model::RunState;
 use crate::model::{AnyContainer, Place};
-use crate::services::global;
 use crate::services::replacement::ending::End;
 use crate::services::replacement::groups;
 use crate::services::replacement::readiness::IsMarkedReady;
 use crate::services::start::Inspected;
+use crate::services::workloads;
 use crate::transport::{
     ClusterLock, Engine, Parameters, RETRY_INTERVAL, RemovalOptions, Reply, Request, Response,
     Site, can_be_race, proxy, response,
@@ -152,9 +152,10 @@ async fn call(
             let key = container.key();
             inventories.check_not_moving(container.name(), |moving| moving.has_container(key))?;
         }
-        let _copies_lease = match end_of(action, &request) {
+        let _derived_lease = match end_of(action, &request) {
             Some(end) => {
-                global::end_copies(inventories, container, &end, request.query.is_true("v")).await?
+                workloads::before_end(inventories, container, &end, request.query.is_true("v"))
+                    .await?
             }
             None => None,
         };
@@ -201,14 +202,14 @@ fn end_of(action: &str, request: &Request) -> Option<End> {
     }
 }
 
-/// Repeats a request for the original of a global service with each of its copies, one after another.
-async fn repeat_for_copies(
+/// Repeats a request for a container with each one that is derived from it, one after another.
+async fn repeat_for_derived(
     inventories: &Inventories,
     original: &Container,
     action: &str,
     request: &Request,
 ) {
-    for (node, copy) in global::copies(inventories, &original.family()) {
+    for (node, copy) in workloads::derived(inventories, &original.family()) {
         let mut request = request.head();
         request.path = format!("/containers/{}/{action}", copy.id);
         if let Some(engine) = &node.engine {
@@ -230,9 +231,10 @@ async fn call_live(
         Inspected::new(inventories, engine, &container),
         Client::of(&request),
     );
-    if ["restart", "kill", "pause", "unpause"].contains(&action) && global::is_original(&container)
+    if ["restart", "kill", "pause", "unpause"].contains(&action)
+        && container.workload().has_derived()
     {
-        repeat_for_copies(inventories, &container, action, &request).await;
+        repeat_for_derived(inventories, &container, action, &request).await;
     }
     match action {
         "json" => {

@@ -288,6 +288,13 @@ async fn find_deputies(
     demands.architecture = info.iter().map(|info| &*info.architecture).collect();
     let has_image = site.local.image(inspected.image_id()).await.is_ok();
     let mut package = Package::without_data(services, inspected).await?;
+    demands.sidecars = package
+        .arrival
+        .recipe
+        .sidecars
+        .iter()
+        .map(|sidecar| Demands::of(&sidecar.settings))
+        .collect();
     let mut hosts = survey::hosts(&services.inventories).await?;
     fit::sort_as_deputies(&mut hosts, &nodes, known, &demands);
     let (mut deputies, mut causes) = (Vec::new(), Vec::new());

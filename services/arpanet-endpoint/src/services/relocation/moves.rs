@@ -91,7 +91,7 @@ pub(crate) async fn move_containers(
         _ => return Err(Error::invalid("this version does not know that goal")),
     }
     let is_selected = |node, movable: &MoveCandidate| {
-        (Some(node) == evacuated && !movable.is_global) || named.contains(&movable.id)
+        (Some(node) == evacuated && !movable.serves_own_host) || named.contains(&movable.id)
     };
     if with_volumes {
         survey::measure_disks(inventories, &mut hosts, is_selected).await?;

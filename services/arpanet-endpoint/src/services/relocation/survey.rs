@@ -22,7 +22,7 @@ pub(crate) async fn hosts(inventories: &Inventories) -> Result<Vec<Host>> {
     let nodes = inventories.site.nodes();
     let placed_containers = PlacedContainer::all(&nodes, &inventories.removals(), |_| false);
     let mut hosts = Host::all(&nodes, &statuses, &placed_containers, &[]);
-    Host::adapt_to_successors(&mut hosts, &nodes);
+    hosts.iter_mut().for_each(Host::prepare_for_moves);
     Ok(hosts)
 }
 

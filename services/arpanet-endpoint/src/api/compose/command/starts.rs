@@ -21,7 +21,7 @@ use crate::model::{AnyContainer, ContainerSummary, Defect, Place};
 use crate::services::replacement::launch::Verdict;
 use crate::services::replacement::{groups, readiness, sidecars};
 use crate::services::start::Inspected;
-use crate::services::{addresses, global};
+use crate::services::{addresses, workloads};
 use crate::transport::{Change, Engine, Parameters};
 
 /// How long the deploys of a command can delay its other starts. Most broken versions fail sooner, so their dependents never start.
@@ -38,7 +38,7 @@ pub(in crate::api) async fn start(
     let (inventories, all_labels) = (&commands.inventories, container.labels());
     let live = Inspected::new(inventories, engine, container);
     let former = addresses::for_first_start(container);
-    let is_deploy = container.place() == Place::Next || global::is_original(container);
+    let is_deploy = container.place() == Place::Next || container.workload().has_derived();
     let command = match commands
         .find(all_labels, client)
         .filter(|_| !all_labels.is_one_off())
@@ -165,7 +165,7 @@ impl Command {
         }
     }
 
-    /// Deploys a successor, or spreads a global service. Returns at its end, or when it is detached.
+    /// Deploys a successor, or completes its workload. Returns at its end, or when it is detached.
     async fn deploy(self: &Arc<Self>, engine: &Engine, container: &Container) -> Result<()> {
         let (inventories, key) = (&self.inventories, container.key());
         let service = container.labels().get(labels::SERVICE);
@@ -240,7 +240,7 @@ impl Command {
                 )
                 .await
             }
-            _ => global::spread(&engine, container.id()).await,
+            _ => workloads::complete(&engine, container.id()).await,
         };
         let mut journal = self.journal.lock();
         // The owner of a postponed sidecar waits for this.

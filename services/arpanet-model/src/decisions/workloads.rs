@@ -1,4 +1,4 @@
-//! Decides whether a container can run on each node, and which nodes need a copy of it.
+//! The decisions that only some [kinds of workload](Workload) need: whether a container can be global, and which nodes need a copy of it.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,8 @@ use super::survey::Survey;
 use crate::docker::{is_anonymous, labels};
 use crate::error::{Error, Result};
 use crate::model::Link;
-use crate::model::{
-    AnyContainer, Capability, ContainerSummary, EngineInfo, Place, Removals, ServiceId,
-};
+use crate::model::Workload;
+use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Place, Removals, ServiceId};
 use crate::model::{Node, Nodes};
 
 /// The room for a dot and the address of a node.
@@ -25,7 +24,7 @@ const MAX_ORIGINAL_NAME_LENGTH: usize = MAX_NAME_LENGTH - ".255.254".len();
 pub(super) fn label_of_original(survey: &Survey, key: &str) -> Result<String> {
     let request = &survey.request;
     let (name, all_labels) = (request.shown_name(), request.labels());
-    if !request.is_global() {
+    if !request.workload().serves_own_host() {
         return Ok(String::new());
     }
     let number = all_labels.parse::<u32>(labels::NUMBER).unwrap_or_default();
@@ -74,7 +73,7 @@ pub(super) fn suggest_label(survey: &Survey) -> Option<String> {
     let all_labels = survey.request.labels();
     let is_ignored = survey
         .files
-        .global_services
+        .with_ignored_mode
         .contains(all_labels.get(labels::SERVICE))
         && !all_labels.is_set(label::MODE)
         && !all_labels.is_command();
@@ -95,7 +94,9 @@ pub fn copies_on<'a, L: Link>(
     removals: &'a Removals,
 ) -> impl Iterator<Item = &'a ContainerSummary> {
     node.containers().filter(move |known| {
-        known.labels().is_global_copy() && known.family() == family && !removals.covers(*known)
+        known.workload() == Workload::GlobalCopy
+            && known.family() == family
+            && !removals.covers(*known)
     })
 }
 
@@ -116,7 +117,7 @@ pub enum Need {
 pub fn needs<L: Link>(
     (home, original): (NodeAddr, &dyn AnyContainer),
     demands: &Demands,
-    hosts: &mut [Host],
+    hosts: &[Host],
     nodes: &Nodes<L>,
     removals: &Removals,
 ) -> BTreeMap<NodeAddr, Need> {
@@ -127,8 +128,6 @@ pub fn needs<L: Link>(
         let Some(node) = nodes.get(host.candidate.address).filter(responds) else {
             continue;
         };
-        host.candidate.obstacle = (node.is(|info| info.capability() < Capability::KEEPERS))
-            .then(|| "has an earlier version of arpanet2".to_owned());
         let copies = Vec::from_iter(copies_on(node, &family, removals));
         let is_current = |copy: &&&ContainerSummary| {
             copy.place() == Place::Current

@@ -1,18 +1,19 @@
-//! Runs a container once on each node, for the label `arpanet.mode=global`.
+//! The steps that only some [kinds of workload](Workload) need at the start and the end of a container. They do nothing for other kinds.
 //!
-//! Its client manages one container, the *original*. The node of that [spreads](spread) *copies* to all other nodes that fit. This file
-//! applies the client's requests for the original to the copies.
+//! Only a global service has such steps. Its client manages one container, the *original*. The node of that [spreads](spread) *copies* to
+//! all other nodes that fit. This file applies the client's requests for the original to the copies.
 
 pub(crate) mod spread;
 
 use futures_util::future::try_join_all;
 
 use super::replacement::ending::End;
-use crate::decisions::global::copies_on;
+use crate::decisions::workloads::copies_on;
 use crate::docker::Container;
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Removal};
+use crate::model::{Place, ServiceId, Workload};
 use crate::transport::{ClusterLock, Engine, Lease, Node, RemovalOptions, Verb, peer_requests};
 
 peer_requests! {
@@ -20,20 +21,46 @@ peer_requests! {
     POST "global/spread" since KEEPERS: Spread(container: String) -> Result<()>;
 }
 
-pub(crate) fn is_original(container: &dyn AnyContainer) -> bool {
-    container.labels().is_global() && !container.labels().is_global_copy()
-}
-
-/// Sends [`Spread`].
+/// Creates and updates the containers that are derived from one that has started.
 ///
 /// # Errors
 /// The first failure of a copy. The nodes that follow keep their version.
-pub(crate) async fn spread(engine: &Engine, id: &str) -> Result<()> {
+pub(crate) async fn complete(engine: &Engine, id: &str) -> Result<()> {
     engine.ask(Spread::with(id)).await?
 }
 
+/// Same as [`complete`], for the current container of a service. Removes the derived containers of a service that has none.
+pub(crate) async fn complete_service(inventories: &Inventories, service: &ServiceId) -> Result<()> {
+    let (nodes, removals, family) = (
+        inventories.site.nodes(),
+        inventories.removals(),
+        service.to_string(),
+    );
+    let is_original = |known: &&ContainerSummary| {
+        known.workload().has_derived()
+            && known.is_in_unit(service)
+            && known.place() == Place::Current
+            && !removals.covers(*known)
+    };
+    let mut originals = nodes
+        .iter()
+        .filter_map(|node| Some((node.address, node.containers().find(is_original)?)));
+    if let Some((node, original)) = originals.next() {
+        complete(nodes.live_engine(node)?, &original.id).await?;
+    } else if !derived(inventories, &family).is_empty() {
+        end_family(
+            inventories,
+            family,
+            &End::Removal { is_forced: false },
+            false,
+        )
+        .await?;
+    }
+    Ok(())
+}
+
 /// Returns the copies of a [family](AnyContainer::family), each with its node.
-pub(crate) fn copies(inventories: &Inventories, family: &str) -> Vec<(Node, ContainerSummary)> {
+pub(crate) fn derived(inventories: &Inventories, family: &str) -> Vec<(Node, ContainerSummary)> {
     let (nodes, removals, mut all) = (inventories.site.nodes(), inventories.removals(), Vec::new());
     for node in nodes.iter() {
         all.extend(copies_on(node, family, &removals).map(|copy| (node.clone(), copy.clone())));
@@ -42,17 +69,18 @@ pub(crate) fn copies(inventories: &Inventories, family: &str) -> Vec<(Node, Cont
 }
 
 /// Removes the copies that are in the way of a container which is about to start: that of its node, or all if its service is no longer global.
-pub(super) async fn make_room(
+pub(super) async fn before_start(
     inventories: &Inventories,
     engine: &Engine,
     container: &Container,
 ) -> Result<()> {
-    let labels = container.labels();
-    if labels.is_global_copy() || labels.is_command() || !container.is_placed() {
+    let workload = container.workload();
+    if matches!(workload, Workload::GlobalCopy | Workload::Command) || !container.is_placed() {
         return Ok(());
     }
-    let mut obsolete = copies(inventories, &container.family());
-    obsolete.retain(|(node, _)| node.address == engine.node || !labels.is_global());
+    let mut obsolete = derived(inventories, &container.family());
+    obsolete
+        .retain(|(node, _)| node.address == engine.node || workload != Workload::GlobalOriginal);
     end_all(
         inventories,
         &obsolete,
@@ -65,7 +93,7 @@ pub(super) async fn make_room(
 /// Applies the stop or the removal of an original to its copies, unless a successor will update them.
 ///
 /// The caller keeps the lease until the original has ended, because its node would otherwise create them again.
-pub(crate) async fn end_copies(
+pub(crate) async fn before_end(
     inventories: &Inventories,
     original: &(dyn AnyContainer + Sync),
     end: &End,
@@ -77,7 +105,7 @@ pub(crate) async fn end_copies(
             .is_some_and(|id| original.id().starts_with(id))
     };
     let is_refused = original.is_running() && matches!(end, End::Removal { is_forced: false });
-    if !is_original(original)
+    if !original.workload().has_derived()
         || is_refused
         || inventories.site.nodes().containers().any(is_successor)
     {
@@ -88,7 +116,7 @@ pub(crate) async fn end_copies(
         .map(Some)
 }
 
-/// Same as [`end_copies`], for a service that need not have an original.
+/// Same as [`before_end`], for a service that need not have an original.
 pub(crate) async fn end_family(
     inventories: &Inventories,
     family: String,
@@ -101,7 +129,7 @@ pub(crate) async fn end_family(
         .await?;
     end_all(
         inventories,
-        &copies(inventories, &family),
+        &derived(inventories, &family),
         end,
         with_volumes,
     )

@@ -10,9 +10,10 @@ use arpanet_core::NodeAddr;
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
-use super::{copies, end_all, is_original};
+use super::{derived, end_all};
 use crate::decisions::fit::Demands;
-use crate::decisions::global::{Need, name_of_copy, needs};
+use crate::decisions::fit::Purpose;
+use crate::decisions::workloads::{Need, name_of_copy, needs};
 use crate::docker::{Container, Mount};
 use crate::error::{Error, Result};
 use crate::model::{
@@ -52,9 +53,10 @@ async fn find_needs(
     is_requested: bool,
 ) -> Result<Needs> {
     let (site, inventories) = (&services.site, &services.inventories);
-    let mut hosts = survey::hosts(inventories).await?;
+    let hosts = survey::hosts(inventories).await?;
     let (nodes, removals) = (site.nodes(), inventories.removals());
     let mut demands = Demands::of(&inspected.settings());
+    demands.purpose = Purpose::Derivation;
     demands.architecture = nodes
         .info(site.local.node)
         .iter()
@@ -63,7 +65,7 @@ async fn find_needs(
     let mut all = needs(
         (site.local.node, inspected),
         &demands,
-        &mut hosts,
+        &hosts,
         &nodes,
         &removals,
     );
@@ -175,7 +177,7 @@ async fn meet(
                 .map(drop)
         }
         Need::Removal => {
-            let mut own = copies(inventories, &original.family());
+            let mut own = derived(inventories, &original.family());
             own.retain(|(holder, _)| holder.address == node);
             end_all(inventories, &own, &End::Removal { is_forced: false }, false).await
         }
@@ -187,7 +189,7 @@ async fn meet(
 async fn replace(services: &Services, original: &Container, address: NodeAddr) -> Result<()> {
     let (site, inventories, nodes) = (&services.site, &services.inventories, services.site.nodes());
     let engine = nodes.live_engine(address)?;
-    let earlier = copies(inventories, &original.family())
+    let earlier = derived(inventories, &original.family())
         .into_iter()
         .find(|(node, _)| node.address == address);
     let name = match earlier {
@@ -259,7 +261,7 @@ impl Duty for Originals {
             inventory
                 .containers
                 .values()
-                .filter(|known| is_original(*known) && known.is_serving()),
+                .filter(|known| known.workload().has_derived() && known.is_serving()),
         );
         for known in &originals {
             let Some(mut watched) = earlier.remove(&known.id) else {

@@ -25,7 +25,6 @@ impl CreatedFiles {
             paths.state_dir().join("endpoint.json"),
             paths.state_dir().join(INVENTORIES),
             paths.state_dir().join("endpoint-tags.json"),
-            paths.state_dir().join("endpoint-recreations.json"),
             paths.docker_client().directory().to_owned(),
             paths.consul_dir(),
             paths.consul_socket(),

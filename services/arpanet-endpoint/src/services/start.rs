@@ -3,11 +3,12 @@
 use arpanet_core::{AppAddr, NodeAddr};
 
 use super::addresses::TakeTurn;
-use super::global;
+use super::workloads;
+use crate::decisions;
 use crate::docker::Container;
 use crate::error::{Error, Result};
 use crate::files::copies;
-use crate::inventory::{Inventories, duplicates};
+use crate::inventory::Inventories;
 use crate::model::AnyContainer;
 use crate::networks;
 use crate::transport::requests::Refresh;
@@ -32,7 +33,7 @@ impl Inspected<'_> {
         parameters: &Parameters,
     ) -> Result<Change> {
         let (site, engine, container) = (&self.inventories.site, self.engine, self.container);
-        Box::pin(global::make_room(self.inventories, engine, container)).await?;
+        Box::pin(workloads::before_start(self.inventories, engine, container)).await?;
         let attempt = || self.start_once(preferred, parameters);
         match attempt().await {
             Err(error) if error.is_unavailable() => Err(error),
@@ -101,5 +102,5 @@ impl Inspected<'_> {
 
 /// Fails if a container has a duplicate with other data.
 pub(crate) fn check_unique(site: &Site, node: NodeAddr, name: &str) -> Result<()> {
-    duplicates::check_unique(&site.cluster.applications(), &site.nodes(), node, name)
+    decisions::duplicates::check_unique(&site.cluster.applications(), &site.nodes(), node, name)
 }

@@ -1,0 +1,192 @@
+//! The steps that only some [kinds of workload](Workload) need at the start and the end of a container. They do nothing for other kinds.
+//!
+//! Only a global service has such steps. Its client manages one container, the *original*. The node of that [spreads](spread) *copies* to
+//! all other nodes that fit. This file applies the client's requests for the original to the copies.
+
+pub(crate) mod spread;
+
+use futures_util::future::try_join_all;
+
+use super::replacement::ending::End;
+use crate::decisions::workloads::copies_on;
+use crate::docker::Container;
+use crate::error::{Fault, Optional, Result};
+use crate::inventory::Inventories;
+use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Removal};
+use crate::model::{Place, ServiceId, Workload};
+use crate::transport::{ClusterLock, Engine, Lease, Node, RemovalOptions, Verb, peer_requests};
+
+peer_requests! {
+    /// Gives all nodes that respond a current, running copy of an original of the receiver.
+    POST "global/spread" since KEEPERS: Spread(container: String) -> Result<()>;
+}
+
+/// Creates and updates the containers that are derived from one that has started.
+///
+/// # Errors
+/// The first failure of a copy. The nodes that follow keep their version.
+pub(crate) async fn complete(engine: &Engine, id: &str) -> Result<()> {
+    engine.ask(Spread::with(id)).await?
+}
+
+/// Same as [`complete`], for the current container of a service. Removes the derived containers of a service that has none.
+pub(crate) async fn complete_service(inventories: &Inventories, service: &ServiceId) -> Result<()> {
+    let (nodes, removals, family) = (
+        inventories.site.nodes(),
+        inventories.removals(),
+        service.to_string(),
+    );
+    let is_original = |known: &&ContainerSummary| {
+        known.workload().has_derived()
+            && known.is_in_unit(service)
+            && known.place() == Place::Current
+            && !removals.covers(*known)
+    };
+    let mut originals = nodes
+        .iter()
+        .filter_map(|node| Some((node.address, node.containers().find(is_original)?)));
+    if let Some((node, original)) = originals.next() {
+        complete(nodes.live_engine(node)?, &original.id).await?;
+    } else if !derived(inventories, &family).is_empty() {
+        end_family(
+            inventories,
+            family,
+            &End::Removal { is_forced: false },
+            false,
+        )
+        .await?;
+    }
+    Ok(())
+}
+
+/// Returns the copies of a [family](AnyContainer::family), each with its node.
+pub(crate) fn derived(inventories: &Inventories, family: &str) -> Vec<(Node, ContainerSummary)> {
+    let (nodes, removals, mut all) = (inventories.site.nodes(), inventories.removals(), Vec::new());
+    for node in nodes.iter() {
+        all.extend(copies_on(node, family, &removals).map(|copy| (node.clone(), copy.clone())));
+    }
+    all
+}
+
+/// Removes the copies that are in the way of a container which is about to start: that of its node, or all if its service is no longer global.
+pub(super) async fn before_start(
+    inventories: &Inventories,
+    engine: &Engine,
+    container: &Container,
+) -> Result<()> {
+    let workload = container.workload();
+    if matches!(workload, Workload::GlobalCopy | Workload::Command) || !container.is_placed() {
+        return Ok(());
+    }
+    let mut obsolete = derived(inventories, &container.family());
+    obsolete
+        .retain(|(node, _)| node.address == engine.node || workload != Workload::GlobalOriginal);
+    end_all(
+        inventories,
+        &obsolete,
+        &End::Removal { is_forced: false },
+        false,
+    )
+    .await
+}
+
+/// Applies the stop or the removal of an original to its copies, unless a successor will update them.
+///
+/// The caller keeps the lease until the original has ended, because its node would otherwise create them again.
+pub(crate) async fn before_end(
+    inventories: &Inventories,
+    original: &(dyn AnyContainer + Sync),
+    end: &End,
+    with_volumes: bool,
+) -> Result<Option<Lease>> {
+    let is_successor = |known: &ContainerSummary| {
+        known
+            .predecessor()
+            .is_some_and(|id| original.id().starts_with(id))
+    };
+    let is_refused = original.is_running() && matches!(end, End::Removal { is_forced: false });
+    if !original.workload().has_derived()
+        || is_refused
+        || inventories.site.nodes().containers().any(is_successor)
+    {
+        return Ok(None);
+    }
+    end_family(inventories, original.family(), end, with_volumes)
+        .await
+        .map(Some)
+}
+
+/// Same as [`before_end`], for a service that need not have an original.
+pub(crate) async fn end_family(
+    inventories: &Inventories,
+    family: String,
+    end: &End,
+    with_volumes: bool,
+) -> Result<Lease> {
+    let lease = inventories
+        .site
+        .lock(ClusterLock::Copies(family.clone()))
+        .await?;
+    end_all(
+        inventories,
+        &derived(inventories, &family),
+        end,
+        with_volumes,
+    )
+    .await?;
+    Ok(lease)
+}
+
+/// A copy on an unreachable node is removed even for a stop. That node gets a new one if the original runs again by then.
+async fn end_all(
+    inventories: &Inventories,
+    copies: &[(Node, ContainerSummary)],
+    end: &End,
+    with_volumes: bool,
+) -> Result<()> {
+    let ends = copies.iter().map(|(node, copy)| async move {
+        if let Some(engine) = node
+            .engine
+            .as_ref()
+            .filter(|_| node.is(EngineInfo::responds))
+            && end_one(engine, &copy.id, end, with_volumes)
+                .await
+                .unless(Fault::Unavailable)?
+                .is_some()
+        {
+            return Ok(());
+        }
+        let removal = Removal {
+            with_volumes,
+            ..Removal::new(node.address, copy.key())
+        };
+        inventories.remove_later(removal).await
+    });
+    try_join_all(Vec::from_iter(ends)).await.map(drop)
+}
+
+async fn end_one(engine: &Engine, id: &str, end: &End, with_volumes: bool) -> Result<()> {
+    let apply = async {
+        match end {
+            End::Stop(parameters) => {
+                engine.act(Verb::Stop, id, parameters).await?;
+                engine.announce_container(id).await
+            }
+            End::Removal { is_forced } => {
+                if !is_forced {
+                    engine.stop(id).await?;
+                }
+                engine
+                    .remove(
+                        id,
+                        RemovalOptions {
+                            with_volumes,
+                            ..RemovalOptions::FORCED
+                        },
+                    )
+                    .await
+            }
+        }
+    };
+    apply.await.unless(Fault::NotFound).map(drop)
+}

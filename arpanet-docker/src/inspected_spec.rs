@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use arpanet_core::label;
 use arpanet_core::runtime::{ContainerSpec, Mount, PublishedPort, RestartPolicy};
 use bollard::models::{ContainerInspectResponse, HostConfig, MountPoint, RestartPolicyNameEnum};
 
@@ -18,16 +19,48 @@ pub(crate) fn read(inspected: &ContainerInspectResponse) -> ContainerSpec {
         spec.command = config.cmd.clone().unwrap_or_default();
         spec.user = config.user.clone().filter(|user| !user.is_empty());
         spec.workdir = config.working_dir.clone().filter(|path| !path.is_empty());
-        let variables = config
-            .env
-            .iter()
-            .flatten()
-            .filter_map(|entry| entry.split_once('='));
-        spec.env.0 = variables
-            .map(|(name, _)| (name.to_owned(), String::new()))
-            .collect();
     }
     spec.stop_grace = stop_timeout(inspected);
+    if let Some(host) = &inspected.host_config {
+        spec.restart = match host.restart_policy.as_ref().and_then(|policy| policy.name) {
+            Some(RestartPolicyNameEnum::ALWAYS | RestartPolicyNameEnum::UNLESS_STOPPED) => {
+                RestartPolicy::Always
+            }
+            Some(RestartPolicyNameEnum::ON_FAILURE) => RestartPolicy::OnFailure,
+            _ => RestartPolicy::No,
+        };
+        spec.dns = host
+            .dns
+            .iter()
+            .flatten()
+            .filter_map(|ip| ip.parse().ok())
+            .collect();
+        spec.dns_search = host.dns_search.clone().unwrap_or_default();
+    }
+    add_settings_of_replica(&mut spec, inspected);
+    spec
+}
+
+/// Adds the variables, mounts, ports and limits of a container that the cluster endpoint has created.
+///
+/// Other containers do not get them, because a client of version 0.1.1 rejects a list in which any spec has a later field.
+fn add_settings_of_replica(spec: &mut ContainerSpec, inspected: &ContainerInspectResponse) {
+    let config = inspected.config.as_ref();
+    let Some(config) = config.filter(|it| {
+        it.labels
+            .iter()
+            .any(|all| all.contains_key(label::PLACEMENT))
+    }) else {
+        return;
+    };
+    let variables = config
+        .env
+        .iter()
+        .flatten()
+        .filter_map(|entry| entry.split_once('='));
+    spec.env.0 = variables
+        .map(|(name, _)| (name.to_owned(), String::new()))
+        .collect();
     spec.mounts = inspected
         .mounts
         .iter()
@@ -38,25 +71,10 @@ pub(crate) fn read(inspected: &ContainerInspectResponse) -> ContainerSpec {
     spec.mounts
         .sort_by(|one, other| one.target().cmp(other.target()));
     if let Some(host) = &inspected.host_config {
-        spec.restart = match host.restart_policy.as_ref().and_then(|policy| policy.name) {
-            Some(RestartPolicyNameEnum::ALWAYS | RestartPolicyNameEnum::UNLESS_STOPPED) => {
-                RestartPolicy::Always
-            }
-            Some(RestartPolicyNameEnum::ON_FAILURE) => RestartPolicy::OnFailure,
-            _ => RestartPolicy::No,
-        };
         spec.ports = published_ports(host);
         spec.memory_bytes = positive(host.memory).map(i64::cast_unsigned);
         spec.millicpus = millicpus(host);
-        spec.dns = host
-            .dns
-            .iter()
-            .flatten()
-            .filter_map(|ip| ip.parse().ok())
-            .collect();
-        spec.dns_search = host.dns_search.clone().unwrap_or_default();
     }
-    spec
 }
 
 /// Returns the time between the stop signal and the kill signal.

@@ -99,8 +99,8 @@ fn foreign_spec(mut inspection: serde_json::Value) -> serde_json::Value {
 }
 
 #[test]
-fn reports_the_settings_of_a_container_of_another_client() {
-    let spec = foreign_spec(json!({
+fn reports_all_settings_of_a_replica_and_only_released_fields_of_another_container() {
+    let mut inspection = json!({
         "Config": {"Env": ["TOKEN=secret=1"], "StopTimeout": 30},
         "HostConfig": {
             "Memory": 64 << 20,
@@ -118,7 +118,15 @@ fn reports_the_settings_of_a_container_of_another_client() {
             {"Type": "tmpfs", "Source": "", "Destination": "/tmp", "RW": true},
             {"Type": "volume", "Name": "data", "Source": "/var/lib/docker/volumes/data/_data", "Destination": "/data", "RW": true},
         ],
-    }));
+    });
+    let spec = foreign_spec(inspection.clone());
+    assert_eq!(spec["restart"], "always");
+    for field in ["memory_bytes", "millicpus", "ports", "mounts"] {
+        assert_eq!(spec.get(field), None, "{field}");
+    }
+
+    inspection["Config"]["Labels"] = json!({"arpanet.placement": "has the fewest containers"});
+    let spec = foreign_spec(inspection);
     let expected = json!({
         "env": {"TOKEN": ""},
         "stop_grace": {"secs": 30, "nanos": 0},
@@ -143,7 +151,8 @@ fn reports_a_cpu_quota_and_no_limit_for_zero() {
         (-1, 0, None),
     ] {
         let limits = json!({"Memory": 0, "NanoCpus": 0, "CpuQuota": quota, "CpuPeriod": period});
-        let spec = foreign_spec(json!({"HostConfig": limits}));
+        let config = json!({"Labels": {"arpanet.placement": "has the fewest containers"}});
+        let spec = foreign_spec(json!({"Config": config, "HostConfig": limits}));
         assert_eq!(spec["millicpus"].as_u64(), millicpus);
         assert!(spec["memory_bytes"].is_null());
     }

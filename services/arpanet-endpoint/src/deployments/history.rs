@@ -83,7 +83,7 @@ pub(super) async fn past_logs(
             require_desired_states(services)?;
             (
                 FAILED.to_owned(),
-                "only a version that has started and was rolled back has one; --previous prints that of the revision before",
+                "only a version that has started and was rolled back has one; the revision before the current one is called previous",
             )
         }
         _ => {

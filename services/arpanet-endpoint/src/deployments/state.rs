@@ -49,6 +49,11 @@ pub(super) fn list(inventories: &Inventories) -> Vec<Deployment> {
         (deployment.running, deployment.deploy) = (service.running, service.deploy);
         for own in service.containers {
             let image = images.get(&(own.node, own.name.as_str())).copied();
+            // A missing replica has no container.
+            let image = image.or(service
+                .history
+                .first()
+                .map(|current| current.image.as_str()));
             let image = image.unwrap_or_default().to_owned();
             (deployment.replicas).push(Replica::new(
                 own.name, own.node, image, own.state, own.reason,

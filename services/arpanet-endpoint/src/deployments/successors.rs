@@ -115,7 +115,7 @@ impl Rollout {
         request.predecessor = Some(format!("{id:.12}"));
         request.image_id.clone_from(&self.image.latest.id);
         (request.shown_image, request.caller) = (shown_image, Some(self.call.caller.clone()));
-        request.sidecars = sidecars.iter().map(|_| labels::new_id()).collect();
+        request.sidecars = sidecars.iter().map(|_| labels::new_key()).collect();
         if let Some(old) = predecessor.filter(|_| !sidecars.is_empty()) {
             request.constraint = old.node.to_string().parse()?;
         }
@@ -177,7 +177,7 @@ impl Rollout {
                 .filter(|known| known.unit() == sidecar.unit())
                 .filter_map(AnyContainer::generation);
             let all_labels = [
-                (labels::ID, key),
+                (labels::ID, key.0),
                 (
                     labels::GENERATION,
                     Generation::after(earlier, order).to_label(),

@@ -12,7 +12,7 @@ use super::survey;
 use super::tree;
 use super::tree::Tree;
 use super::{Original, Readiness};
-use crate::docker::Container;
+use crate::docker::{Container, ContainerKey};
 use crate::error::{Error, Result};
 use crate::model::Workload;
 use crate::transport::Site;
@@ -89,7 +89,7 @@ impl FileBundle {
     pub(crate) async fn install(
         &mut self,
         copies: &Copies,
-        id: &str,
+        id: &ContainerKey,
     ) -> Result<Option<CopiedFiles>> {
         if self.originals.is_empty() {
             return Ok(None);

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Original;
 use super::originals::{Originals, ReadFiles, ReadRequest};
 use super::tree::Tree;
-use crate::docker::{Container, labels};
+use crate::docker::{Container, ContainerKey, ContainerKeyBuf, labels};
 use crate::error::{Error, Fault, Result};
 use crate::inventory::{COPIES_DIRECTORY, Claims, Inventories};
 use crate::model::Capability;
@@ -42,9 +42,9 @@ const PENDING_TIMEOUT: Duration = Duration::from_secs(600);
 pub(crate) struct Copies {
     pub(super) site: Arc<Site>,
     /// The state of each container's copies, by [`CopiedFiles::id`].
-    states: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<CopyState>>>>,
+    states: Mutex<BTreeMap<ContainerKeyBuf, Arc<tokio::sync::Mutex<CopyState>>>>,
     /// The containers that are being created, and since when.
-    pending: Mutex<BTreeMap<String, Instant>>,
+    pending: Mutex<BTreeMap<ContainerKeyBuf, Instant>>,
     added: Notify,
     pub(super) originals: Originals,
 }
@@ -64,7 +64,7 @@ impl Copies {
     }
 
     /// Keeps the copies with this id, although their container does not exist yet.
-    pub(super) fn expect(&self, id: &str) {
+    pub(super) fn expect(&self, id: &ContainerKey) {
         self.pending.lock().insert(id.to_owned(), Instant::now());
     }
 }
@@ -173,7 +173,7 @@ async fn refresh(
     let state = Arc::clone(states.lock().entry(files.id.clone()).or_default());
     let (mut state, nodes) = (state.lock().await, copies.site.nodes());
     let (source, mut result) = (nodes.live_engine(files.source)?, Ok(()));
-    let path = directory(&copies.site).join(&files.id).join(Pins::FILE);
+    let path = directory(&copies.site).join(&files.id.0).join(Pins::FILE);
     let earlier = match state.pins.take() {
         Some(pins) => pins,
         None => serde_json::from_slice(&tokio::fs::read(&path).await.unwrap_or_default())
@@ -254,7 +254,7 @@ async fn follow(copies: Arc<Copies>, inventories: Arc<Inventories>) {
         let list = move || {
             let entries = std::fs::read_dir(all).into_iter().flatten().flatten();
             let ids = entries.filter_map(|entry| entry.file_name().into_string().ok());
-            Ok(BTreeSet::from_iter(ids))
+            Ok(BTreeSet::from_iter(ids.map(ContainerKeyBuf)))
         };
         let ids = run_blocking(list).await.unwrap_or_default();
         if ids.is_empty() {
@@ -269,7 +269,7 @@ async fn follow(copies: Arc<Copies>, inventories: Arc<Inventories>) {
 async fn maintain(
     copies: &Arc<Copies>,
     claims: &Claims,
-    mut unused: BTreeSet<String>,
+    mut unused: BTreeSet<ContainerKeyBuf>,
 ) -> Result<()> {
     // A container stops being pending once it exists. The engine's list is therefore requested
     // after this step; an earlier list could lack the container.
@@ -298,7 +298,7 @@ async fn maintain(
         }
     }
     (copies.states.lock()).retain(|id, _| !unused.contains(id));
-    let directories = unused.iter().map(|id| all.join(id));
+    let directories = unused.iter().map(|id| all.join(&id.0));
     join_all(directories.map(tokio::fs::remove_dir_all)).await;
     Ok(())
 }

@@ -7,6 +7,7 @@ use arpanet_core::NodeAddr;
 use arpanet_core::blocking::PersistedValue;
 use serde::{Deserialize, Serialize};
 
+use crate::docker::{ContainerKey, ContainerKeyBuf};
 use crate::error::Result;
 use crate::transport::state_file;
 
@@ -15,7 +16,7 @@ use crate::transport::state_file;
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Owner {
     /// The [spare](crate::services::spares) of the container with this [key](crate::model::AnyContainer::key).
-    Spare(String),
+    Spare(ContainerKeyBuf),
     /// The recipe of the container with this id, on a deputy.
     Recipe(String),
     /// The transfer or import with this id, whose data comes from this node.
@@ -126,7 +127,7 @@ impl Claims {
     }
 
     /// Whether the container with this key has a spare.
-    pub(crate) fn has_spare(&self, key: &str) -> bool {
+    pub(crate) fn has_spare(&self, key: &ContainerKey) -> bool {
         self.claim(&Owner::Spare(key.to_owned())).is_some()
     }
 }

@@ -45,7 +45,7 @@ use self::last_seen::LastSeen;
 use self::local::LocalInventory;
 use self::queue::Queue;
 use self::records::Records;
-use crate::docker::labels;
+use crate::docker::{ContainerKey, ContainerKeyBuf, labels};
 use crate::error::{Error, Result};
 use crate::images::ImageCatalog;
 use crate::model::{Caller, Capability, DesiredState, DesiredStates};
@@ -107,7 +107,7 @@ pub(crate) struct Touched {
     /// The names of the keepers that have been removed.
     pub(crate) keepers: BTreeSet<String>,
     /// The keys of the containers that have a spare, and that the engine no longer has.
-    pub(crate) spares: BTreeSet<String>,
+    pub(crate) spares: BTreeSet<ContainerKeyBuf>,
 }
 
 /// The inventories of all nodes, and what this node adds to its own.
@@ -247,7 +247,7 @@ impl Inventories {
     }
 
     /// Has the container with this key stopped when its unreachable node returns.
-    pub(crate) async fn stop_later(&self, node: NodeAddr, key: &str) -> Result<()> {
+    pub(crate) async fn stop_later(&self, node: NodeAddr, key: &ContainerKey) -> Result<()> {
         let (id, key) = (labels::new_id(), key.to_owned());
         self.change(|state| state.stops.extend([Stop { id, node, key }]))
             .await

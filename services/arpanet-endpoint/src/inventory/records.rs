@@ -119,13 +119,16 @@ fn is_volatile(key: &str) -> bool {
     VOLATILE_KINDS.contains(&key.split('/').nth(1).unwrap_or_default())
 }
 
-fn add_lists<'a>(
+fn add_lists(
     records: &mut Records,
     kind: &str,
-    items: impl IntoIterator<Item = (&'a String, impl Serialize)>,
+    items: impl IntoIterator<Item = (impl AsRef<str>, impl Serialize)>,
 ) {
     for (name, item) in items {
-        let (item, bucket) = (json!(item).to_string(), stable_hash(name) % BUCKETS);
+        let (item, bucket) = (
+            json!(item).to_string(),
+            stable_hash(name.as_ref()) % BUCKETS,
+        );
         for part in 0_u32.. {
             let list = records.entry(format!("{INVENTORY_PREFIX}{kind}/{bucket}/{part}"));
             let list = list.or_default();

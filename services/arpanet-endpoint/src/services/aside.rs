@@ -63,7 +63,7 @@ impl Registry {
         self.0
             .lock()
             .values()
-            .any(|(own, _)| [own.id(), own.key()].contains(&reference))
+            .any(|(own, _)| [own.id(), own.key().as_str()].contains(&reference))
     }
 }
 
@@ -171,7 +171,7 @@ pub(crate) async fn postpone(services: Arc<Services>, request: Postpone) -> Resu
     replace(
         &services,
         &earlier,
-        &Suffix::Next.append(replica, earlier.key()),
+        &Suffix::Next.append(replica, earlier.key().as_str()),
         &changes,
     )
     .await

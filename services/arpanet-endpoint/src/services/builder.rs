@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
-use crate::docker::{ApiVersion, Container, Endpoints, Settings, labels};
+use crate::docker::{ApiVersion, Container, ContainerKey, ContainerKeyBuf, Endpoints, Settings};
 use crate::error::Result;
 use crate::files::uploads::{self, Upload};
 use crate::model::AnyContainer;
@@ -16,7 +16,7 @@ use crate::transport::{Engine, Parameters, RemovalOptions, Site, peer_requests};
 
 peer_requests! {
     /// Stores the request for the container with this key, which the node is about to get.
-    POST "containers/remember" since KEEPERS: Remember(key: String; request: StoredRequest) -> ();
+    POST "containers/remember" since KEEPERS: Remember(key: ContainerKeyBuf; request: StoredRequest) -> ();
     /// Records that a hook has run a command in the container with this id.
     POST "containers/hook" since KEEPERS: NoteHook(container: String) -> ();
 }
@@ -34,7 +34,11 @@ pub(crate) struct StoredRequest {
 }
 
 /// Handles [`Remember`].
-pub(crate) async fn remember(site: &Site, key: &str, mut request: StoredRequest) -> Result<()> {
+pub(crate) async fn remember(
+    site: &Site,
+    key: &ContainerKey,
+    mut request: StoredRequest,
+) -> Result<()> {
     let mut names = request.settings.mounted_images();
     names.insert(request.settings.image().to_owned());
     names.retain(|name| !request.images.contains_key(name));
@@ -42,12 +46,12 @@ pub(crate) async fn remember(site: &Site, key: &str, mut request: StoredRequest)
         let id = site.local.image_id(&name).await?;
         request.images.insert(name, id);
     }
-    store::write(site, Stored::Request, key, &request).await
+    store::write(site, Stored::Request, key.as_str(), &request).await
 }
 
 /// Returns the request of a container of this node, unless that is older than version 0.1.4.
 pub(super) async fn stored_request(site: &Site, container: &Container) -> Option<StoredRequest> {
-    let stored = store::read(site, Stored::Request, container.key()).await;
+    let stored = store::read(site, Stored::Request, container.key().as_str()).await;
     let request: StoredRequest = stored.ok()??;
     // A container can inherit the key of another one from an image of `docker commit`.
     (request.images.get(request.settings.image())? == container.image_id()).then_some(request)
@@ -130,7 +134,7 @@ impl Blueprint<'_> {
             ),
         };
         if self.purpose != Purpose::Restoration {
-            let key = self.settings.labels().get(labels::ID);
+            let key = self.settings.labels().key();
             let _ = engine.ask(Remember::with(key, &request)).await;
         }
     }

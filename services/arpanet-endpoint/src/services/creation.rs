@@ -12,7 +12,7 @@ use super::{Services, survey};
 use crate::decisions::creation::Plan;
 use crate::decisions::placed::Creation;
 use crate::decisions::request::ContainerRequest;
-use crate::docker::{Container, labels};
+use crate::docker::{Container, ContainerKeyBuf, labels};
 use crate::error::{Error, Fault, Result};
 use crate::files::copies;
 use crate::inventory::{Found, Inventories};
@@ -78,7 +78,7 @@ pub(crate) async fn preview(
     earlier: &mut Vec<Creation>,
 ) -> Result<Plan> {
     let survey = survey::take(services, &Arc::new(request), None).await?;
-    let plan = survey.plan(earlier, &labels::new_id())?;
+    let plan = survey.plan(earlier, &labels::new_key())?;
     earlier.push(Creation {
         placed: plan.placed.clone(),
         completed: None,
@@ -124,7 +124,8 @@ async fn place_and_create(
 ) -> Result<Created> {
     // The desired state compares the time in the key with its generations.
     let service = ServiceId::of(&survey.facts.request.name, survey.facts.request.labels());
-    let key = labels::id_at(services.inventories.desired(&service).next_generation());
+    let generation = services.inventories.desired(&service).next_generation();
+    let key = ContainerKeyBuf(labels::id_at(generation));
     // Each plan must count the containers of those before, so they are made one at a time.
     let plan = {
         let mut creations = services.creations.lock();

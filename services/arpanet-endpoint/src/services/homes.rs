@@ -8,7 +8,7 @@ use arpanet_core::{Cluster, NodeAddr, label};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::docker::labels;
+use crate::docker::{ContainerKey, labels};
 use crate::error::Result;
 use crate::model::{AnyContainer, ContainerSummary, published_label};
 use crate::transport::Site;
@@ -31,7 +31,7 @@ pub(super) async fn hand_over(cluster: &Cluster, from: NodeAddr, to: NodeAddr) -
 }
 
 /// Returns the home node of a container, given the one in its label, and its key.
-pub(super) fn current(cluster: &Cluster, mut home: NodeAddr, key: &str) -> NodeAddr {
+pub(super) fn current(cluster: &Cluster, mut home: NodeAddr, key: &ContainerKey) -> NodeAddr {
     let mut since = labels::time_of_id(key).unwrap_or_default();
     while let Some(record) = cluster.record(&format!("{RECORD_PREFIX}{home}"))
         && let Ok(Handover { to, time }) = serde_json::from_str(&record)

@@ -181,7 +181,7 @@ fn state_format_1_of_the_labels_of_a_moved_container_opens_whole() {
         );
         let former = addresses::of_label(Labels(all));
         assert_eq!(all[label::FORMER_ADDRESSES], addresses::to_text(&former));
-        assert!(labels::time_of_id(all[labels::ID].text()).is_some());
+        assert!(labels::time_of_id(Labels(all).key()).is_some());
         assert_eq!(all[labels::HOME], "0.1");
     }
 }

@@ -93,7 +93,7 @@ impl Duty for PendingRemovals {
                 continue;
             };
             let known = nodes.containers().find(|known| known.key() == removal.key);
-            let name = known.map_or(&removal.key, |known| &known.name);
+            let name = known.map_or(removal.key.as_str(), |known| &known.name);
             let object = format!("the container {name}");
             let since = earlier.remove(&object).filter(|_| !error.is_unavailable());
             let is_stuck = since.is_some_and(|time| time.elapsed() >= STUCK_TIME);

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::reconciler::{Duty, Wake};
 use super::successor::Changes;
 use super::{Services, successor};
-use crate::docker::{Container, Status};
+use crate::docker::{Container, ContainerKey, ContainerKeyBuf, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::{Inventories, Owner, cause};
 use crate::keepers;
@@ -71,7 +71,7 @@ pub(crate) async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
     if !(are_in_use && kept.is_ok()) && engine.lacks(id).await {
         return kept.and(Err(Error::not_found(format!("No such container: {id}"))));
     }
-    store::write(site, Stored::Spare, key, &container).await?;
+    store::write(site, Stored::Spare, key.as_str(), &container).await?;
     drop(lock);
     if !inventories.lists(id) {
         find(inventories, key).await?;
@@ -80,7 +80,7 @@ pub(crate) async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
 }
 
 /// Ends the protection of a container. The caller holds its [lock](LocalLock::Spare).
-pub(super) async fn discard(inventories: &Inventories, key: &str) -> Result<()> {
+pub(super) async fn discard(inventories: &Inventories, key: &ContainerKey) -> Result<()> {
     // The inventory has kept the container, also if it is missing.
     if release(inventories, key).await?
         && let Some(known) =
@@ -92,23 +92,26 @@ pub(super) async fn discard(inventories: &Inventories, key: &str) -> Result<()> 
 }
 
 /// Same as [`discard`], for a caller that updates the inventory itself. Returns whether the container had a spare.
-pub(super) async fn release(inventories: &Inventories, key: &str) -> Result<bool> {
+pub(super) async fn release(inventories: &Inventories, key: &ContainerKey) -> Result<bool> {
     let has_spare = inventories.claims.has_spare(key);
     if has_spare {
-        store::remove(&inventories.site, Stored::Spare, key).await?;
+        store::remove(&inventories.site, Stored::Spare, key.as_str()).await?;
         keepers::release_unpublished(inventories, &Owner::Spare(key.to_owned())).await?;
     }
     Ok(has_spare)
 }
 
 /// Ends the protection of a container, and returns it as listed, if it exists.
-pub(super) async fn give_up(inventories: &Inventories, key: &str) -> Result<Option<Container>> {
+pub(super) async fn give_up(
+    inventories: &Inventories,
+    key: &ContainerKey,
+) -> Result<Option<Container>> {
     let _lock = inventories.site.lock_locally(LocalLock::Spare(key)).await;
     discard(inventories, key).await?;
     list(&inventories.site.local, key).await
 }
 
-async fn list(engine: &Engine, key: &str) -> Result<Option<Container>> {
+async fn list(engine: &Engine, key: &ContainerKey) -> Result<Option<Container>> {
     match engine.containers(Selection::Key(key)).await?.pop() {
         Some(listed) if engine.has_removed(&listed).await => Ok(None),
         listed => Ok(listed),
@@ -116,18 +119,21 @@ async fn list(engine: &Engine, key: &str) -> Result<Option<Container>> {
 }
 
 /// Returns the listed container of this node with a key. Restores it first if it has a spare, and no command has removed it.
-pub(crate) async fn find(inventories: &Inventories, key: &str) -> Result<Option<Container>> {
+pub(crate) async fn find(
+    inventories: &Inventories,
+    key: &ContainerKey,
+) -> Result<Option<Container>> {
     let _lock = inventories.site.lock_locally(LocalLock::Spare(key)).await;
     outlast_prunes(|| find_once(inventories, key)).await
 }
 
-async fn find_once(inventories: &Inventories, key: &str) -> Result<Option<Container>> {
+async fn find_once(inventories: &Inventories, key: &ContainerKey) -> Result<Option<Container>> {
     let (site, engine) = (&inventories.site, &inventories.site.local);
     let listed = list(engine, key).await?;
     if !inventories.claims.has_spare(key) {
         return Ok(listed);
     }
-    let Some(spare) = store::read::<Container>(site, Stored::Spare, key).await? else {
+    let Some(spare) = store::read::<Container>(site, Stored::Spare, key.as_str()).await? else {
         return discard(inventories, key).await.map(|()| listed);
     };
     if let Some(found) = &listed {
@@ -192,31 +198,31 @@ async fn restore(inventories: &Inventories, spare: &Container) -> Result<Option<
         "has created a container again that a prune had removed"
     );
     let restored = engine.inspect(&id).await?;
-    store::write(site, Stored::Spare, spare.key(), &restored).await?;
+    store::write(site, Stored::Spare, spare.key().as_str(), &restored).await?;
     Ok(Some(id))
 }
 
 /// Whether a transfer has stopped a container of this node, and needs it if that is undone.
-fn is_leaving(inventories: &Inventories, key: &str) -> bool {
+fn is_leaving(inventories: &Inventories, key: &ContainerKey) -> bool {
     let (own, local) = (inventories.own(), inventories.site.local.node);
     (own.transfers.iter()).any(|transfer| transfer.from == local && transfer.has_container(key))
 }
 
-fn summary(site: &Site, key: &str) -> Option<ContainerSummary> {
+fn summary(site: &Site, key: &ContainerKey) -> Option<ContainerSummary> {
     let inventory = site.inventory();
     let mut containers = inventory.containers.values();
     containers.find(|known| known.key() == key).cloned()
 }
 
 /// Ends the protection of a successor that runs under its name. The inventory suffices for this usual end of a spare. Returns whether it has ended.
-async fn end_after_handover(inventories: &Inventories, key: &str) -> Result<bool> {
+async fn end_after_handover(inventories: &Inventories, key: &ContainerKey) -> Result<bool> {
     let site = &inventories.site;
     let _lock = site.lock_locally(LocalLock::Spare(key)).await;
     // A removal can have ended the protection meanwhile.
     if !inventories.claims.has_spare(key) {
         return Ok(true);
     }
-    let spare = store::read::<Container>(site, Stored::Spare, key).await?;
+    let spare = store::read::<Container>(site, Stored::Spare, key.as_str()).await?;
     let has_started = |(spare, known): (Container, ContainerSummary)| {
         let is_serving = known.is_running && known.place() == Place::Current;
         spare.status() == Status::Created && is_serving && inventories.lists(&known.id)
@@ -230,7 +236,7 @@ async fn end_after_handover(inventories: &Inventories, key: &str) -> Result<bool
 }
 
 /// Restores a container, or ends its protection if it no longer waits for a start.
-async fn maintain(inventories: &Inventories, key: &str, age: Duration) -> Result<()> {
+async fn maintain(inventories: &Inventories, key: &ContainerKey, age: Duration) -> Result<()> {
     let site = &inventories.site;
     if end_after_handover(inventories, key).await? {
         return Ok(());
@@ -239,7 +245,7 @@ async fn maintain(inventories: &Inventories, key: &str, age: Duration) -> Result
         return Ok(());
     };
     let _lock = site.lock_locally(LocalLock::Spare(key)).await;
-    let Some(spare) = store::read::<Container>(site, Stored::Spare, key).await? else {
+    let Some(spare) = store::read::<Container>(site, Stored::Spare, key.as_str()).await? else {
         return Ok(());
     };
     let current = match site.local.inspect(spare.id()).await {
@@ -271,7 +277,7 @@ async fn maintain(inventories: &Inventories, key: &str, age: Duration) -> Result
 #[derive(Debug, Default)]
 pub(super) struct Spares {
     /// When this process has first seen each spare, by its key.
-    since: BTreeMap<String, Instant>,
+    since: BTreeMap<ContainerKeyBuf, Instant>,
 }
 
 impl Duty for Spares {
@@ -311,7 +317,7 @@ impl Duty for Spares {
             if (can_end || missing.contains(&key))
                 && let Err(error) = maintain(inventories, &key, since.elapsed()).await
             {
-                tracing::debug!(fault = ?error.fault, key, "could not check a protected container");
+                tracing::debug!(fault = ?error.fault, key = key.as_str(), "could not check a protected container");
                 inventories.touched.lock().spares.insert(key.clone());
                 pause = RETRY_INTERVAL;
             }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use super::builder::{Blueprint, Purpose};
 use super::recipe::{Arrival, Recipe};
 use super::{Services, homes};
-use crate::docker::{Container, Settings, is_anonymous, is_docker_socket, labels};
+use crate::docker::{Container, ContainerKeyBuf, Settings, is_anonymous, is_docker_socket, labels};
 use crate::error::Result;
 use crate::files::copies::{self, CopiedFiles};
 use crate::files::uploads;
@@ -27,7 +27,7 @@ peer_requests! {
 /// The settings that only the successor has.
 #[derive(Debug)]
 pub(crate) struct Successor<'a> {
-    pub(super) key: String,
+    pub(super) key: ContainerKeyBuf,
     pub(super) generation: Generation,
     /// The engine would fill these from the image, and change their owner.
     pub(super) empty_volumes: &'a [&'a str],
@@ -36,7 +36,7 @@ pub(crate) struct Successor<'a> {
 impl Successor<'_> {
     pub(crate) fn new(generation: Generation) -> Self {
         Self {
-            key: labels::new_id(),
+            key: labels::new_key(),
             generation,
             empty_volumes: &[],
         }
@@ -73,7 +73,7 @@ impl Successor<'_> {
         services: &Services,
         mut recipe: Recipe,
         from: &str,
-        sidecars: Vec<String>,
+        sidecars: Vec<ContainerKeyBuf>,
     ) -> Result<String> {
         let (site, engine) = (&*services.site, &services.site.local);
         let files = recipe.files.install(&services.copies, &self.key).await?;
@@ -136,7 +136,7 @@ impl Successor<'_> {
 
     fn stamp(&self, site: &Site, recipe: &Recipe, from: &str) -> Stamp {
         let (labels, node) = (recipe.settings.labels(), &site.local.name);
-        let current = |home| homes::current(&site.cluster, home, labels.get(labels::ID));
+        let current = |home| homes::current(&site.cluster, home, labels.key());
         let mut published = recipe.ports.clone();
         published
             .iter_mut()

@@ -14,7 +14,7 @@ use crate::decisions::placement::Tie;
 use crate::decisions::request::ContainerRequest;
 use crate::decisions::survey::Predecessor;
 use crate::decisions::survey::{ResolvedTie, Survey};
-use crate::docker::{Container, Status};
+use crate::docker::{Container, ContainerKey, ContainerKeyBuf, Status};
 use crate::error::{Fault, Optional, Result};
 use crate::files::{self, paths};
 use crate::images::{ClusterImage, missing_image, require, resolve};
@@ -40,7 +40,7 @@ pub(super) struct LiveSurvey {
 
 impl LiveSurvey {
     /// Calls [`creation::plan`]. The result avoids the nodes that have failed in earlier attempts.
-    pub(super) fn plan(&self, creations: &[Creation], key: &str) -> Result<Plan> {
+    pub(super) fn plan(&self, creations: &[Creation], key: &ContainerKey) -> Result<Plan> {
         let obstacles = self
             .nodes
             .iter()
@@ -131,7 +131,7 @@ pub(super) async fn take(
 async fn find_placed(
     inventories: &Inventories,
     request: &ContainerRequest,
-) -> Result<BTreeMap<String, PlacedContainer>> {
+) -> Result<BTreeMap<ContainerKeyBuf, PlacedContainer>> {
     let (nodes, removals) = (inventories.site.nodes(), inventories.removals());
     let known = PlacedContainer::all(&nodes, &removals, |id| request.replaces(id)).into_iter();
     let mut all = BTreeMap::from_iter(known.map(|placed| (placed.key.clone(), placed)));

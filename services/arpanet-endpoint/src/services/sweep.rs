@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use super::reconciler::{Duty, Wake};
 use super::revisions::logs;
 use super::{Services, aside};
+use crate::docker::ContainerKey;
 use crate::model::AnyContainer;
 use crate::transport::store::{self, Stored};
 
@@ -47,7 +48,7 @@ impl Duty for Sweep {
             aside::remove_obsolete(services).await;
             let keys = BTreeSet::from_iter(inventory.containers.values().map(AnyContainer::key));
             store::sweep(site, Stored::Request, |key| {
-                keys.contains(key) || services.aside.has(key)
+                keys.contains(ContainerKey::new(key)) || services.aside.has(key)
             })
             .await;
             for kind in [Stored::Uploads, Stored::Hook] {

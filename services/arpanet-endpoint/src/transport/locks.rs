@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::response::{self, read_body};
 use super::{Body, BodySender, Call, Engine, Site, Streamed, peer_requests};
+use crate::docker::ContainerKey;
 use crate::error::{Error, Result};
 use crate::model::{ServiceId, stable_hash};
 
@@ -92,7 +93,7 @@ pub(crate) enum LocalLock<'a> {
     /// A task starts a container with this port of its home node.
     Port(PublicPort),
     /// A task restores or removes the container with this key.
-    Spare(&'a str),
+    Spare(&'a ContainerKey),
     /// A task changes the stored uploads of the container with this id.
     Uploads(&'a str),
     /// Each export of this volume has a reference to the mutex, and no task locks it.

@@ -12,7 +12,7 @@ use super::peer::Reply;
 use super::retry::{RACE_INTERVAL, RACE_TIME};
 use super::{Change, Engine, Request};
 use crate::docker::Parameters;
-use crate::docker::{Container, Json, Settings, Status, Volume, labels};
+use crate::docker::{Container, ContainerKey, Json, Settings, Status, Volume, labels};
 use crate::error::{Fault, Optional, Result};
 
 /// The limit for a call that does not wait for a container's program. A hung mount must not keep the lock of a service for ever.
@@ -74,7 +74,7 @@ pub(crate) enum Selection<'a> {
     /// Those that have all these labels, each written as `NAME` or `NAME=VALUE`.
     Labels(&'a [String]),
     /// The one with this [key](crate::model::AnyContainer::key).
-    Key(&'a str),
+    Key(&'a ContainerKey),
     /// Those that mount this volume.
     Volume(&'a str),
 }
@@ -86,7 +86,9 @@ impl Selection<'_> {
             Self::All => request,
             Self::Ids(ids) => request.filter("id", ids),
             Self::Labels(labels) => request.filter("label", labels),
-            Self::Key(id) if labels::is_container_id(id) => request.filter("id", [id]),
+            Self::Key(key) if labels::is_container_id(key.as_str()) => {
+                request.filter("id", [key.as_str()])
+            }
             Self::Key(key) => request.filter("label", [format!("{}={key}", labels::ID)]),
             Self::Volume(name) => request.filter("volume", [name]),
         }

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use super::response::{self, check_status};
 use super::{Body, Engine, Parameters, Request, Response, Verb};
+use crate::docker::ContainerKeyBuf;
 use crate::error::{Error, Fault, Result};
 use crate::model::{Capability, Generation, addresses};
 
@@ -191,6 +192,7 @@ macro_rules! text_parameters {
 
 text_parameters! {
     String: |text| text, |text| Some(text.to_owned());
+    ContainerKeyBuf: |key| key.0, |text| Some(ContainerKeyBuf(text.to_owned()));
     bool: |flag| flag.to_string(), |text| Some(text == "true");
     NodeAddr: |node| node.to_string(), |text| text.parse().ok();
     Option<NodeAddr>: |node| node.iter().map(NodeAddr::to_string).collect(), |text| Some(text.parse().ok());

@@ -2,7 +2,7 @@
 
 use super::retry::can_be_race;
 use super::{Engine, RemovalOptions, peer_requests};
-use crate::docker::Container;
+use crate::docker::{Container, ContainerKey, ContainerKeyBuf};
 use crate::error::{Fault, Optional, Result};
 
 peer_requests! {
@@ -13,7 +13,7 @@ peer_requests! {
     /// Protects a container from prunes until it runs under its own name.
     POST "pruning/keep" since KEEPERS: Keep(container: String) -> ();
     /// Returns the container with a key, after restoring it if a prune has removed it.
-    POST "pruning/restore" since KEEPERS: Restore(key: String) -> Option<Container>;
+    POST "pruning/restore" since KEEPERS: Restore(key: ContainerKeyBuf) -> Option<Container>;
     /// Ends the keepers of removed containers now. They would otherwise end a moment after a client's `rmi` or prune.
     POST "pruning/release" since KEEPERS: ReleaseKeepers() -> ();
     /// Removes a container, together with its spare.
@@ -48,7 +48,7 @@ impl Engine {
     }
 
     /// Sends [`Restore`], and returns the container's current id.
-    pub(crate) async fn restore(&self, key: &str) -> Option<String> {
+    pub(crate) async fn restore(&self, key: &ContainerKey) -> Option<String> {
         let container = self.ask(Restore::with(key)).await.ok()??;
         Some(container.id().to_owned())
     }

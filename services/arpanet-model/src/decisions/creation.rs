@@ -18,7 +18,7 @@ use super::survey::Predecessor;
 use super::survey::Survey;
 use super::ties::Ties;
 use super::{ownership, workloads};
-use crate::docker::{Settings, Volume, is_anonymous};
+use crate::docker::{ContainerKey, Settings, Volume, is_anonymous};
 use crate::error::Result;
 use crate::model::CopiedFiles;
 use crate::model::VolumeLocation;
@@ -65,7 +65,7 @@ pub fn plan(
     survey: &Survey,
     obstacles: &BTreeMap<NodeAddr, String>,
     creations: &[Creation],
-    key: &str,
+    key: &ContainerKey,
 ) -> Result<Plan> {
     let request = &survey.request;
     let lost_predecessor = check_predecessor(survey)?;
@@ -158,7 +158,7 @@ pub fn plan(
     Ok(Plan {
         placed,
         name: match generation.is_some() && request.predecessor.is_none() {
-            true => Suffix::Next.append(&request.name, key),
+            true => Suffix::Next.append(&request.name, key.as_str()),
             false => request.name.clone(),
         },
         settings,

@@ -11,7 +11,7 @@ use arpanet_core::{NodeAddr, label};
 
 use super::request::ContainerRequest;
 use super::survey::Survey;
-use crate::docker::{Labels, labels};
+use crate::docker::{ContainerKey, ContainerKeyBuf, Labels, labels};
 use crate::model::Link;
 use crate::model::Nodes;
 use crate::model::{AnyContainer, DataKind, Removals};
@@ -23,7 +23,7 @@ const INVENTORY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub struct PlacedContainer {
     /// See [`AnyContainer::key`].
-    pub key: String,
+    pub key: ContainerKeyBuf,
     pub(super) name: String,
     pub node: NodeAddr,
     pub group: String,
@@ -51,7 +51,7 @@ pub struct PlacedContainer {
 
 impl PlacedContainer {
     /// Returns an active container without a volume.
-    pub fn new(node: NodeAddr, key: &str, name: &str, labels: Labels<'_>) -> Self {
+    pub fn new(node: NodeAddr, key: &ContainerKey, name: &str, labels: Labels<'_>) -> Self {
         let published = labels.home_ports();
         let forwarded = published.iter().flat_map(|home| &home.ports);
         let forwarded = forwarded.map(PublishedPort::public);

@@ -10,7 +10,7 @@ use arpanet_core::{NodeAddr, label};
 use super::placed::PlacedContainer;
 use super::ports;
 use super::survey::Survey;
-use crate::docker::Binding;
+use crate::docker::{Binding, ContainerKey};
 use crate::error::{Error, Result};
 use crate::model::stable_hash;
 
@@ -91,7 +91,12 @@ impl<'a> Publication<'a> {
     ///
     /// # Errors
     /// A conflict if no random port is left.
-    pub(super) fn plan(&self, node: NodeAddr, key: &str, starts_first: bool) -> Result<PortPlan> {
+    pub(super) fn plan(
+        &self,
+        node: NodeAddr,
+        key: &ContainerKey,
+        starts_first: bool,
+    ) -> Result<PortPlan> {
         let (request, mut plan) = (&self.survey.request, PortPlan::default());
         let fixed = Vec::from_iter(self.others.iter().filter_map(Binding::public));
         let mut sharing = self.placed_containers.iter().filter(|other| {
@@ -180,8 +185,12 @@ impl<'a> Publication<'a> {
 }
 
 /// Returns the fixed port of a binding, or else takes a random one.
-fn choose(binding: &Binding, key: &str, taken: &mut BTreeSet<u16>) -> Result<PublishedPort> {
-    let offset = (stable_hash(key) % RANDOM_PORTS.len() as u64) as usize;
+fn choose(
+    binding: &Binding,
+    key: &ContainerKey,
+    taken: &mut BTreeSet<u16>,
+) -> Result<PublishedPort> {
+    let offset = (stable_hash(key.as_str()) % RANDOM_PORTS.len() as u64) as usize;
     let mut numbers = RANDOM_PORTS.cycle().skip(offset).take(RANDOM_PORTS.len());
     let random = || binding.with_number(&numbers.find(|number| taken.insert(*number))?.to_string());
     binding.fixed().or_else(random).ok_or_else(|| {

@@ -6,7 +6,7 @@ use arpanet_core::label;
 
 use super::placement::Constraint;
 use super::ports::RequestedPorts;
-use crate::docker::Parameters;
+use crate::docker::{ContainerKeyBuf, Parameters};
 use crate::docker::{Labels, Mount, Settings, labels};
 use crate::error::Result;
 use crate::model::Caller;
@@ -27,7 +27,7 @@ pub struct ContainerRequest {
     pub shown_image: Option<String>,
     pub caller: Option<Caller>,
     /// The keys of the sidecars that start with it.
-    pub sidecars: Vec<String>,
+    pub sidecars: Vec<ContainerKeyBuf>,
     /// Empty outside of a project.
     pub project: String,
     /// See [`ServiceId::group`].

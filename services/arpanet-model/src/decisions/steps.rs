@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::docker::ContainerKey;
 use crate::error::Result;
 use crate::model::Workload;
 use crate::model::{Generation, Member, Order, Place};
@@ -28,7 +29,7 @@ pub type Step<'a> = (&'a Member, Action);
 pub struct Situation<'a> {
     pub members: &'a [Member],
     /// The key of the successor whose start a client has requested. Other successors start only if they are [complete](Member::is_complete).
-    pub requested: Option<&'a str>,
+    pub requested: Option<&'a ContainerKey>,
     /// The ids of the launched containers, with the reason if they have not become ready.
     pub verdicts: &'a BTreeMap<String, Result<(), String>>,
 }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::placed::PlacedContainer;
 use super::placement::Tie;
 use super::request::ContainerRequest;
-use crate::docker::Container;
+use crate::docker::{Container, ContainerKeyBuf};
 use crate::docker::{Json, Mount, Settings, mounts};
 use crate::model::LostContainer;
 use crate::model::PathLocation;
@@ -94,7 +94,7 @@ pub struct Survey {
     pub applications: Arc<Applications>,
     pub removals: Removals,
     /// By their keys.
-    pub placed_containers: BTreeMap<String, PlacedContainer>,
+    pub placed_containers: BTreeMap<ContainerKeyBuf, PlacedContainer>,
     pub image: ImageFacts,
     /// The images whose files the container mounts, by the names in its request.
     pub mounted_images: BTreeMap<String, ImageFacts>,

@@ -7,7 +7,7 @@ use arpanet_core::{NodeAddr, label};
 
 use super::fit::{Demands, Host};
 use super::survey::Survey;
-use crate::docker::{is_anonymous, labels};
+use crate::docker::{ContainerKey, is_anonymous, labels};
 use crate::error::{Error, Result};
 use crate::model::Link;
 use crate::model::Workload;
@@ -21,7 +21,7 @@ const MAX_ORIGINAL_NAME_LENGTH: usize = MAX_NAME_LENGTH - ".255.254".len();
 ///
 /// # Errors
 /// [`Fault::Invalid`](crate::error::Fault::Invalid) if it has something that cannot exist on each node.
-pub(super) fn label_of_original(survey: &Survey, key: &str) -> Result<String> {
+pub(super) fn label_of_original(survey: &Survey, key: &ContainerKey) -> Result<String> {
     let request = &survey.request;
     let (name, all_labels) = (request.shown_name(), request.labels());
     if !request.workload().serves_own_host() {

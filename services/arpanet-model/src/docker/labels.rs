@@ -9,7 +9,7 @@ use arpanet_core::label;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::Json;
+use super::{ContainerKey, ContainerKeyBuf, Json};
 
 /// A value that differs for each creation; see [`new_id`].
 pub const ID: &str = "arpanet.placement.id";
@@ -86,13 +86,19 @@ pub fn new_id() -> String {
     id_at(now())
 }
 
+/// Returns a [new id](new_id) as the key of a container.
+pub fn new_key() -> ContainerKeyBuf {
+    ContainerKeyBuf(new_id())
+}
+
 /// Same as [`new_id`], with another time.
 pub fn id_at(time: u64) -> String {
     format!("{time:016x}{:08x}", rand::random::<u32>())
 }
 
 /// Returns `None` for an id of version 0.1.2, which has 16 random digits.
-pub fn time_of_id(id: &str) -> Option<u64> {
+pub fn time_of_id(key: &ContainerKey) -> Option<u64> {
+    let id = key.as_str();
     u64::from_str_radix(id.get(..16).filter(|_| id.len() == 24)?, 16).ok()
 }
 
@@ -197,13 +203,20 @@ impl<'a> Labels<'a> {
     }
 
     /// Returns the two parts of [`ORIGINAL`].
-    pub fn original(self) -> Option<(&'a str, &'a str)> {
-        self.get(ORIGINAL).split_once(' ')
+    pub fn original(self) -> Option<(&'a ContainerKey, &'a str)> {
+        let (key, family) = self.get(ORIGINAL).split_once(' ')?;
+        Some((ContainerKey::new(key), family))
+    }
+
+    /// Returns the value of [`ID`], which is empty unless an endpoint has created the container.
+    pub fn key(self) -> &'a ContainerKey {
+        ContainerKey::new(self.get(ID))
     }
 
     /// Iterates over the keys in [`SIDECARS`].
-    pub fn sidecars(self) -> impl Iterator<Item = &'a str> {
-        self.get(SIDECARS).split(',').filter(|key| !key.is_empty())
+    pub fn sidecars(self) -> impl Iterator<Item = &'a ContainerKey> {
+        let keys = self.get(SIDECARS).split(',');
+        keys.filter(|key| !key.is_empty()).map(ContainerKey::new)
     }
 
     /// Whether it runs a single command or a hook in the name of a service.

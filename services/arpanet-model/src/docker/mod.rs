@@ -2,6 +2,7 @@
 
 mod container;
 pub mod fields;
+mod ids;
 mod json;
 pub mod labels;
 pub mod mounts;
@@ -11,6 +12,7 @@ mod version;
 mod volume;
 
 pub use self::container::{Container, Status};
+pub use self::ids::{ContainerKey, ContainerKeyBuf};
 pub use self::json::{Json, add_report};
 pub use self::labels::Labels;
 pub use self::mounts::{Mount, is_anonymous, is_docker_socket};

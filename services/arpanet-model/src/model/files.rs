@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::UsedPath;
-use crate::docker::{Container, labels};
+use crate::docker::{Container, ContainerKeyBuf, labels};
 
 /// A path of a host, which must not lead out of a directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub struct Original {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CopiedFiles {
     /// The container's [`labels::ID`].
-    pub id: String,
+    pub id: ContainerKeyBuf,
     /// The node with the originals.
     pub source: NodeAddr,
     pub originals: Vec<Original>,
@@ -30,7 +30,7 @@ pub struct CopiedFiles {
 impl CopiedFiles {
     /// Returns the path of a copy on a node with this directory for copies.
     pub fn path(&self, directory: &Path, index: usize) -> PathBuf {
-        directory.join(&self.id).join(index.to_string())
+        directory.join(&self.id.0).join(index.to_string())
     }
 
     /// Reads the label of a listed or inspected container.
@@ -56,7 +56,7 @@ impl CopiedFiles {
     }
 
     pub fn has_valid_id(&self) -> bool {
-        !self.id.is_empty() && self.id.bytes().all(|byte| byte.is_ascii_hexdigit())
+        !self.id.0.is_empty() && self.id.0.bytes().all(|byte| byte.is_ascii_hexdigit())
     }
 }
 

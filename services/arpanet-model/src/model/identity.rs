@@ -6,7 +6,7 @@ use arpanet_core::replacement::Suffix;
 use super::Generation;
 use super::Workload;
 use super::{Caller, stable_hash};
-use crate::docker::{Container, Labels, labels};
+use crate::docker::{Container, ContainerKey, Labels, labels};
 
 /// The service to which a container belongs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
@@ -188,10 +188,10 @@ pub trait AnyContainer {
     }
 
     /// Returns the value of [`labels::ID`], which outlasts a restoration, or the id of a container that no endpoint has created.
-    fn key(&self) -> &str {
+    fn key(&self) -> &ContainerKey {
         match self.is_placed() {
-            true => self.labels().get(labels::ID),
-            false => self.id(),
+            true => self.labels().key(),
+            false => ContainerKey::new(self.id()),
         }
     }
 

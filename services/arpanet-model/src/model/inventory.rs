@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::DesiredStates;
 use super::{Access, AnyContainer, Capability, ContainerSummary, DataKind, Transfer};
-use crate::docker::ApiVersions;
+use crate::docker::{ApiVersions, ContainerKey, ContainerKeyBuf};
 
 /// The last known state of a node's engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -188,7 +188,7 @@ pub struct Removal {
     pub node: NodeAddr,
     /// The container's [key](AnyContainer::key), which is known even if the response to its creation was lost.
     #[serde(rename = "placement")]
-    pub key: String,
+    pub key: ContainerKeyBuf,
     pub with_volumes: bool,
     /// Whether the container stays if it turns out to be running.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -197,7 +197,7 @@ pub struct Removal {
 
 impl Removal {
     /// Creates a removal that kills the container, and keeps its volumes.
-    pub fn new(node: NodeAddr, key: &str) -> Self {
+    pub fn new(node: NodeAddr, key: &ContainerKey) -> Self {
         Self {
             node,
             key: key.to_owned(),
@@ -214,7 +214,7 @@ pub struct Stop {
     pub id: String,
     pub node: NodeAddr,
     /// See [`AnyContainer::key`].
-    pub key: String,
+    pub key: ContainerKeyBuf,
 }
 
 /// The removals and stops of all nodes that have not been applied yet.

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::Caller;
 use super::Workload;
 use super::{AnyContainer, ContainerSummary, Place, addresses};
-use crate::docker::{Container, Json, Labels, Status, labels};
+use crate::docker::{Container, ContainerKeyBuf, Json, Labels, Status, labels};
 
 /// Why a container replaces another one, and how.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +88,7 @@ pub struct Member {
     pub node: NodeAddr,
     pub id: String,
     /// See [`AnyContainer::key`].
-    pub key: String,
+    pub key: ContainerKeyBuf,
     pub name: String,
     /// The name without a suffix.
     pub replica: String,
@@ -184,7 +184,7 @@ impl Member {
 
     /// Returns its name in another place.
     pub fn name_in(&self, place: Place) -> String {
-        let with_suffix = |suffix: Suffix| suffix.append(&self.replica, &self.key);
+        let with_suffix = |suffix: Suffix| suffix.append(&self.replica, self.key.as_str());
         (place.suffix()).map_or_else(|| self.replica.clone(), with_suffix)
     }
 }

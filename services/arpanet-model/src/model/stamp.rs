@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 
 use super::Caller;
 use super::{Generation, addresses, split_temporary};
-use crate::docker::{Labels, Settings, labels};
+use crate::docker::{ContainerKey, ContainerKeyBuf, Labels, Settings, labels};
 
 /// The parts of a client's request that its engine has not received. It is the value of the label [`labels::REQUEST`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OriginalRequest {
     /// The container's key, which makes the value differ from one that an image has inherited.
-    pub id: String,
+    pub id: ContainerKeyBuf,
     /// The value of `PortBindings`.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub ports: Value,
@@ -42,7 +42,7 @@ impl OriginalRequest {
     }
 
     /// Returns the value of the label for the container with this key. It is empty if the engine gets the whole request.
-    pub fn into_label(mut self, key: &str) -> String {
+    pub fn into_label(mut self, key: &ContainerKey) -> String {
         if self.ports.is_null()
             && self.sources.is_empty()
             && self.restricted_sockets.is_empty()
@@ -58,7 +58,7 @@ impl OriginalRequest {
 /// The result of a placement. Each field is the value of a label in [`labels`].
 #[derive(Debug, Default)]
 pub struct Stamp {
-    pub key: String,
+    pub key: ContainerKeyBuf,
     pub replica: String,
     pub node: String,
     /// Why the node was chosen.
@@ -72,7 +72,7 @@ pub struct Stamp {
     pub files: String,
     /// See [`labels::ORIGINAL`].
     pub family: String,
-    pub sidecars: Vec<String>,
+    pub sidecars: Vec<ContainerKeyBuf>,
     pub original: OriginalRequest,
     /// The ports that open on the container's home node.
     pub published: Option<HomePorts>,
@@ -90,6 +90,7 @@ impl Stamp {
         let former_addresses = addresses::to_text(&self.former_addresses);
         let memory = Some(settings.memory()).filter(|bytes| *bytes > 0);
         let bound = Vec::from_iter(self.bound.iter().map(PublicPort::to_string));
+        let sidecars = Vec::from_iter(self.sidecars.iter().map(|key| key.as_str()));
         let replica = Some(self.replica).filter(|name| split_temporary(name).is_some());
         let values = [
             (labels::REPLICA, replica),
@@ -104,11 +105,11 @@ impl Stamp {
             (labels::FORMER_IDS, Some(self.former_id)),
             (labels::FILES, Some(self.files)),
             (labels::ORIGINAL, Some(self.family)),
-            (labels::SIDECARS, Some(self.sidecars.join(","))),
+            (labels::SIDECARS, Some(sidecars.join(","))),
             (labels::REQUEST, Some(self.original.into_label(&self.key))),
             (label::PUBLISHED, published),
             (labels::PORTS, Some(bound.join(","))),
-            (labels::ID, Some(self.key)),
+            (labels::ID, Some(self.key.0)),
         ];
         settings.remove_labels(label::PLACEMENT);
         for (name, value) in values {
@@ -121,8 +122,8 @@ impl Stamp {
 }
 
 /// Returns the value of [`label::PUBLISHED`]. The container's key makes it differ from an inherited one, which the cluster logic ignores.
-pub fn published_label(ports: &HomePorts, key: &str) -> String {
+pub fn published_label(ports: &HomePorts, key: &ContainerKey) -> String {
     let mut value = json!(ports);
-    value["id"] = key.into();
+    value["id"] = key.as_str().into();
     value.to_string()
 }

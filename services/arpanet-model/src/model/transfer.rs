@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use arpanet_core::NodeAddr;
 use serde::{Deserialize, Serialize};
 
+use crate::docker::{ContainerKey, ContainerKeyBuf};
+
 /// A move of containers with their volumes. It is *open* while its source has published it, and its target has not.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Transfer {
@@ -13,11 +15,11 @@ pub struct Transfer {
     pub to: NodeAddr,
     pub volumes: BTreeSet<String>,
     /// The [keys](super::AnyContainer::key) of each container and its successor, in the order of their starts.
-    pub containers: Vec<[String; 2]>,
+    pub containers: Vec<[ContainerKeyBuf; 2]>,
 }
 
 impl Transfer {
-    pub fn has_container(&self, key: &str) -> bool {
+    pub fn has_container(&self, key: &ContainerKey) -> bool {
         self.containers.iter().flatten().any(|own| own == key)
     }
 }

@@ -6,7 +6,7 @@
 use arpanet_core::label;
 
 use super::policy;
-use crate::docker::{Labels, labels};
+use crate::docker::Labels;
 use crate::error::Result;
 
 /// The default of the label `arpanet.mode`.
@@ -31,7 +31,7 @@ impl Workload {
     pub fn of(all_labels: Labels<'_>) -> Self {
         match all_labels.original() {
             _ if all_labels.is_command() => Self::Command,
-            Some((key, _)) if key != all_labels.get(labels::ID) => Self::GlobalCopy,
+            Some((key, _)) if key != all_labels.key() => Self::GlobalCopy,
             Some(_) => Self::GlobalOriginal,
             None if Self::parse_mode(all_labels) == Ok(Some(true)) => Self::GlobalOriginal,
             None if all_labels.membership().is_some() => Self::GroupMember,

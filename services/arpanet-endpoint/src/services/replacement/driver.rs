@@ -14,7 +14,7 @@ use super::members;
 use super::readiness;
 use super::retirement::Retire;
 use crate::decisions::steps::{Action, Situation};
-use crate::docker::Container;
+use crate::docker::{Container, ContainerKey};
 use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Defect, Generation, Member, Order, Place, ServiceId};
@@ -46,7 +46,7 @@ pub(super) async fn deploy(
 }
 
 /// Returns the container with a key, if it has the name of its replica.
-fn find_current<'a>(members: &'a [Member], key: &str) -> Option<&'a Member> {
+fn find_current<'a>(members: &'a [Member], key: &ContainerKey) -> Option<&'a Member> {
     (members.iter()).find(|member| member.key == key && member.place == Place::Current)
 }
 
@@ -124,7 +124,7 @@ impl<'a> Driver<'a> {
 
     /// Ends the replacement that is under way, for a client that requests no start. A rollback is no error here.
     pub(crate) async fn settle(&mut self) -> Result<Vec<Member>> {
-        let members = self.run(Some("")).await;
+        let members = self.run(Some(ContainerKey::new(""))).await;
         self.failure = None;
         self.verdicts.clear();
         members
@@ -138,7 +138,9 @@ impl<'a> Driver<'a> {
         self.listing
             .expected
             .extend(successors.iter().map(|successor| successor.node));
-        let requested = successors.first().map_or("", |first| &first.key);
+        let requested = successors
+            .first()
+            .map_or(ContainerKey::new(""), |first| &first.key);
         let members = self.run(Some(requested)).await?;
         for successor in successors {
             match (&self.failure, find_current(&members, &successor.key)) {
@@ -196,7 +198,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Returns the containers after the last step. See [`Situation`] for `requested`.
-    pub(super) async fn run(&mut self, requested: Option<&str>) -> Result<Vec<Member>> {
+    pub(super) async fn run(&mut self, requested: Option<&ContainerKey>) -> Result<Vec<Member>> {
         let (mut failing_since, mut is_thorough, mut has_inspected_all) = (None, false, false);
         self.listing.forget();
         let inspected = self.inspected.take();
@@ -380,7 +382,12 @@ impl<'a> Driver<'a> {
     /// Whether a lost container must not be given up, because the other side of a partition can be rolling back to it.
     ///
     /// The majority decides that for a move, and a client for a deploy.
-    fn must_stay(&self, member: &Member, members: &[Member], requested: Option<&str>) -> bool {
+    fn must_stay(
+        &self,
+        member: &Member,
+        members: &[Member],
+        requested: Option<&ContainerKey>,
+    ) -> bool {
         let mut later = members
             .iter()
             .filter(|other| other.succeeds(member) && other.place != Place::Failed);

@@ -1,10 +1,11 @@
 use super::*;
+use crate::docker::ContainerKeyBuf;
 
 fn member(replica: usize, generation: u64, place: Place) -> Member {
     let id = format!("{replica}v{generation}");
     Member {
         node: "0.1".parse().unwrap(),
-        key: id.clone(),
+        key: ContainerKeyBuf(id.clone()),
         name: id.clone(),
         id,
         replica: replica.to_string(),
@@ -57,7 +58,7 @@ impl Service {
         while self.steps < limit {
             let situation = Situation {
                 members: &self.members,
-                requested,
+                requested: requested.map(ContainerKey::new),
                 verdicts: &verdicts,
             };
             let Some((member, action)) = situation.next_step() else {
@@ -147,7 +148,7 @@ fn a_replica_that_breaks_during_the_deploy_rolls_it_back() {
     service.members[1].is_broken = true;
     let situation = Situation {
         members: &service.members,
-        requested: Some("1v2"),
+        requested: Some(ContainerKey::new("1v2")),
         verdicts: &BTreeMap::new(),
     };
     let expected = (&service.members[1], Action::Rename(Place::Failed));

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::api::compose::Client;
 use crate::api::compose::runs::Runs;
 use crate::docker::labels::Dependency;
-use crate::docker::{Container, Labels, Settings, Status, labels};
+use crate::docker::{Container, ContainerKey, ContainerKeyBuf, Labels, Settings, Status, labels};
 use crate::error::Error;
 use crate::model::ContainerSummary;
 use crate::model::{AnyContainer, Defect, Generation, means, split_temporary};
@@ -92,10 +92,10 @@ impl Part {
         self.settings.labels()
     }
 
-    pub(super) fn key(&self) -> &str {
-        Some(self.labels().get(labels::ID))
-            .filter(|key| !key.is_empty())
-            .unwrap_or(&self.id)
+    pub(super) fn key(&self) -> &ContainerKey {
+        Some(self.labels().key())
+            .filter(|key| !key.as_str().is_empty())
+            .unwrap_or(ContainerKey::new(&self.id))
     }
 
     pub(super) fn service(&self) -> &str {
@@ -141,16 +141,16 @@ pub(super) struct Journal {
     /// In the order of their creation, so each follows its dependencies.
     pub(super) created: Vec<Created>,
     /// The keys of the containers whose start has been requested.
-    pub(super) requested: BTreeSet<String>,
+    pub(super) requested: BTreeSet<ContainerKeyBuf>,
     /// The keys of those that have started without a deploy.
-    pub(super) started: BTreeSet<String>,
+    pub(super) started: BTreeSet<ContainerKeyBuf>,
     /// The errors of the sidecars that could not start, by their keys.
-    pub(super) refused: BTreeMap<String, String>,
+    pub(super) refused: BTreeMap<ContainerKeyBuf, String>,
     /// The deploys that are under way, each with its service, by the keys of their containers.
-    pub(super) deploys: BTreeMap<String, (String, Progress)>,
+    pub(super) deploys: BTreeMap<ContainerKeyBuf, (String, Progress)>,
     pub(super) first_deploy: Option<Instant>,
     /// The keys of the sidecars that have become ready.
-    pub(super) verified: BTreeSet<String>,
+    pub(super) verified: BTreeSet<ContainerKeyBuf>,
     /// The services for which the client still waited at its last look.
     pub(super) unmet: BTreeSet<String>,
     /// Whether one of those was broken, so that the client has a reason to give up.

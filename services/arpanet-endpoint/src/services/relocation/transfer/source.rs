@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{BeginTransfer, Fetch, Install, MeasureDisk, Reservation, Reserve, Shipment, Started};
-use crate::docker::{Container, labels};
+use crate::docker::{Container, ContainerKey, labels};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::Disk;
@@ -142,7 +142,7 @@ impl Departure {
             volumes.push(volume);
         }
         check_target(&services.inventories, target, &usages).await?;
-        let keys = |container: &Container| [container.key().to_owned(), labels::new_id()];
+        let keys = |container: &Container| [container.key().to_owned(), labels::new_key()];
         let transfer = Transfer {
             id: labels::new_id(),
             from: site.local.node,
@@ -172,9 +172,9 @@ impl Departure {
     }
 
     /// The ids of the containers change if a prune removes them, but their keys stay.
-    fn keys(&self) -> Vec<&str> {
+    fn keys(&self) -> Vec<&ContainerKey> {
         let containers = self.shipment.transfer.containers.iter();
-        containers.map(|[key, _]| key.as_str()).collect()
+        containers.map(|[key, _]| &**key).collect()
     }
 
     /// Protects the containers, their volumes and their copies from prunes on both nodes.

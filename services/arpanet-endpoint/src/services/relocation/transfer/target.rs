@@ -9,7 +9,7 @@ use arpanet_util::file::replace_file_durably;
 use tokio::time::Instant;
 
 use super::{Fetch, Install, Reservation, Shipment, Started};
-use crate::docker::Status;
+use crate::docker::{ContainerKey, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::{Inventories, Owner, StoredState};
 use crate::keepers;
@@ -225,7 +225,7 @@ async fn install_volume(site: &Site, name: &str, id: &str) -> Result<bool> {
 }
 
 /// A container that a client of the engine has started can have written data, so it stays.
-async fn remove_unstarted(inventories: &Inventories, key: &str) -> Result<()> {
+async fn remove_unstarted(inventories: &Inventories, key: &ContainerKey) -> Result<()> {
     let engine = &inventories.site.local;
     match spares::give_up(inventories, key).await? {
         Some(listed) if listed.status() == Status::Created => {

@@ -1,0 +1,69 @@
+//! The texts that identify a container. Each has a borrowed and an owned type, like `Path` and `PathBuf`.
+//!
+//! The types validate nothing, and are printed, ordered and serialized as their text.
+#![allow(
+    missing_debug_implementations,
+    reason = "`RefCastCustom` adds a hidden type"
+)]
+
+use std::borrow::Borrow;
+use std::ops::Deref;
+
+use derive_more::{Debug, Display};
+use ref_cast::{RefCastCustom, ref_cast_custom};
+use serde::{Deserialize, Serialize};
+
+/// Declares a borrowed type and its owned form.
+macro_rules! identifier {
+    ($(#[$doc:meta])* $name:ident, $owned:ident) => {
+        $(#[$doc])*
+        #[derive(Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, RefCastCustom)]
+        #[debug("{_0:?}")]
+        #[serde(transparent)]
+        #[repr(transparent)]
+        pub struct $name(str);
+
+        #[doc = concat!("An owned [`", stringify!($name), "`].")]
+        #[derive(Debug, Display, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        #[debug("{_0:?}")]
+        #[serde(transparent)]
+        pub struct $owned(pub String);
+
+        impl $name {
+            #[ref_cast_custom]
+            pub const fn new(text: &str) -> &Self;
+            pub const fn as_str(&self) -> &str { &self.0 }
+        }
+        impl ToOwned for $name {
+            type Owned = $owned;
+            fn to_owned(&self) -> $owned { $owned(self.0.to_owned()) }
+        }
+        impl Deref for $owned {
+            type Target = $name;
+            fn deref(&self) -> &$name { $name::new(&self.0) }
+        }
+        impl Borrow<$name> for $owned {
+            fn borrow(&self) -> &$name { self }
+        }
+        impl AsRef<str> for $owned {
+            fn as_ref(&self) -> &str { &self.0 }
+        }
+        impl From<&$name> for $owned {
+            fn from(other: &$name) -> Self { other.to_owned() }
+        }
+        impl PartialEq<$name> for $owned {
+            fn eq(&self, other: &$name) -> bool { self.0 == other.0 }
+        }
+        impl PartialEq<&$name> for $owned {
+            fn eq(&self, other: &&$name) -> bool { self.0 == other.0 }
+        }
+        impl PartialEq<$owned> for &$name {
+            fn eq(&self, other: &$owned) -> bool { self.0 == other.0 }
+        }
+    };
+}
+
+identifier! {
+    /// The [key](crate::model::AnyContainer::key) of a container. Engines do not accept it as a reference, so it does not dereference to `str`.
+    ContainerKey, ContainerKeyBuf
+}

@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::{missing, stopped};
+use crate::docker::{ContainerId, ContainerIdBuf};
 use crate::error::Result;
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, Place, ServiceId};
@@ -58,7 +59,7 @@ struct Follower {
 
 impl Follower {
     /// Returns the ids of the service's containers.
-    fn containers(&self) -> BTreeSet<String> {
+    fn containers(&self) -> BTreeSet<ContainerIdBuf> {
         let (nodes, removals) = (self.inventories.site.nodes(), self.inventories.removals());
         let members = nodes.containers().filter(|known| {
             known.is_in_unit(&self.service)
@@ -69,7 +70,7 @@ impl Follower {
     }
 
     /// Returns the last known state of a container, unless it counts as removed.
-    fn find(&self, id: &str) -> Option<(Node, ContainerSummary)> {
+    fn find(&self, id: &ContainerId) -> Option<(Node, ContainerSummary)> {
         let nodes = self.inventories.site.nodes();
         let (node, known) = nodes.container(id)?;
         (!self.inventories.removals().covers(known)).then(|| (node.clone(), known.clone()))
@@ -98,7 +99,7 @@ impl Follower {
     }
 
     /// With `follow`, this continues after restarts of the container, of its engine and of its node.
-    async fn read(&self, id: String, mut options: LogOptions) {
+    async fn read(&self, id: ContainerIdBuf, mut options: LogOptions) {
         let mut has_failed = false;
         while let Some((node, known)) = self.find(&id) {
             match self.read_run(&node, &known, &mut options).await {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::rollout::{Rollout, Scope};
+use crate::docker::ContainerIdBuf;
 use crate::error::{Error, Result};
 use crate::inventory::desired::GetDesiredState;
 use crate::model::{
@@ -38,9 +39,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(15);
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Work {
     /// The ids of this node's containers that should run.
-    stopped: Vec<String>,
+    stopped: Vec<ContainerIdBuf>,
     /// The ids of this node's containers that should not exist.
-    surplus: Vec<String>,
+    surplus: Vec<ContainerIdBuf>,
     /// Whether containers must be created or replaced.
     needs_rollout: bool,
 }

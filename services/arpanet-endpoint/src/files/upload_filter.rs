@@ -14,7 +14,7 @@ use flate2::read::MultiGzDecoder;
 use hyper::{Method, StatusCode};
 use serde_json::Value;
 
-use crate::docker::{Container, Json, mounts};
+use crate::docker::{Container, ContainerId, Json, mounts};
 use crate::error::{Error, Result};
 use crate::transport::response::check_status;
 use crate::transport::{Engine, Request};
@@ -50,7 +50,7 @@ struct Entry {
 #[derive(Debug)]
 pub(super) struct UploadFilter<'a> {
     engine: &'a Engine,
-    id: &'a str,
+    id: &'a ContainerId,
     /// The targets of the mounts with data, without links.
     mounts: Vec<PathBuf>,
     /// The paths that have already been looked up on the engine.
@@ -193,7 +193,7 @@ impl<'a> UploadFilter<'a> {
 }
 
 /// Returns the engine's description of a file of a container, or null if there is none.
-pub(super) async fn stat(engine: &Engine, id: &str, path: &str) -> Result<Value> {
+pub(super) async fn stat(engine: &Engine, id: &ContainerId, path: &str) -> Result<Value> {
     let request = Request::new(Method::HEAD, format!("/containers/{id}/archive"));
     let response = engine.send(request.param("path", path)).await?;
     if response.status() == StatusCode::NOT_FOUND {

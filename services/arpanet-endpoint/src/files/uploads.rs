@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::upload_filter::{self, UploadFilter};
-use crate::docker::{Container, Json, Status, labels};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, Json, Status, labels};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::model::AnyContainer;
 use crate::transport::response::full_body;
@@ -30,7 +30,7 @@ const GO_MODE_TYPE: u64 = 0x8f28_0000;
 
 peer_requests! {
     /// Stores an upload that a container of the node has received.
-    POST "relocation/upload" since MOVES: StoreUpload(container: String; upload: Upload) -> ();
+    POST "relocation/upload" since MOVES: StoreUpload(container: ContainerIdBuf; upload: Upload) -> ();
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -84,7 +84,7 @@ impl Upload {
         }))
     }
 
-    async fn apply(&self, engine: &Engine, id: &str) -> Result<()> {
+    async fn apply(&self, engine: &Engine, id: &ContainerId) -> Result<()> {
         let archive = BASE64_STANDARD.decode(self.archive.as_deref().unwrap_or_default());
         let mut request = Request::new(Method::PUT, format!("/containers/{id}/archive"));
         request.query = Query::parse(&self.query);
@@ -98,7 +98,7 @@ impl Upload {
 ///
 /// The predecessor's node has already filtered the uploads, unless it runs version 0.1.3. That
 /// filter is needed, too, because only that node sees the links that a program has created.
-pub(crate) async fn replay(site: &Site, id: &str, all: &[Upload]) -> Result<()> {
+pub(crate) async fn replay(site: &Site, id: &ContainerId, all: &[Upload]) -> Result<()> {
     if all.is_empty() {
         return Ok(());
     }
@@ -117,7 +117,7 @@ pub(crate) async fn replay(site: &Site, id: &str, all: &[Upload]) -> Result<()> 
 
 /// Returns the stored uploads of a removed container of this node, except for those that exceeded
 /// the limit.
-pub(crate) async fn stored(site: &Site, id: &str) -> Result<Vec<Upload>> {
+pub(crate) async fn stored(site: &Site, id: &ContainerId) -> Result<Vec<Upload>> {
     let stored = store::read::<Vec<Upload>>(site, Stored::Uploads, id).await?;
     let mut all = stored.unwrap_or_default();
     all.retain(|upload| upload.archive.is_some());
@@ -128,7 +128,7 @@ pub(crate) async fn stored(site: &Site, id: &str) -> Result<Vec<Upload>> {
 pub(crate) async fn forward(
     site: &Site,
     engine: &Engine,
-    id: &str,
+    id: &ContainerId,
     mut request: Request,
 ) -> Result<Response> {
     let (copy, query) = (Arc::new(Mutex::new(Vec::new())), request.query.encode());
@@ -148,13 +148,13 @@ pub(crate) async fn forward(
 }
 
 /// Unpacks an upload in a container that has not started, and makes its node store a copy.
-pub(crate) async fn send(engine: &Engine, id: &str, upload: &Upload) -> Result<()> {
+pub(crate) async fn send(engine: &Engine, id: &ContainerId, upload: &Upload) -> Result<()> {
     upload.apply(engine, id).await?;
     engine.ask(StoreUpload::with(id, upload)).await
 }
 
 /// Stores an upload of a container of this node.
-pub(crate) async fn add(site: &Site, id: &str, mut upload: Upload) -> Result<()> {
+pub(crate) async fn add(site: &Site, id: &ContainerId, mut upload: Upload) -> Result<()> {
     let _guard = site.lock_locally(LocalLock::Uploads(id)).await;
     let stored = store::read::<Vec<Upload>>(site, Stored::Uploads, id).await?;
     let mut all = stored.unwrap_or_default();
@@ -167,7 +167,7 @@ pub(crate) async fn add(site: &Site, id: &str, mut upload: Upload) -> Result<()>
     save(site, id, &all).await
 }
 
-async fn save(site: &Site, id: &str, all: &[Upload]) -> Result<()> {
+async fn save(site: &Site, id: &ContainerId, all: &[Upload]) -> Result<()> {
     store::write(site, Stored::Uploads, id, &all).await
 }
 

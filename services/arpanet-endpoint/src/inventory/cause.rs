@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::docker::Json;
+use crate::docker::{ContainerId, Json};
 use crate::transport::history::recent;
 use crate::transport::{Engine, Request};
 
@@ -18,7 +18,7 @@ pub(crate) struct Destruction {
 
 /// Finds the cause of a container's removal. A removal by a command counts as a prune if a prune
 /// has followed it.
-pub(crate) async fn of_removal(engine: &Engine, id: &str) -> Destruction {
+pub(crate) async fn of_removal(engine: &Engine, id: &ContainerId) -> Destruction {
     let mut destruction = in_history(engine, id).await;
     if !destruction.is_by_command {
         return destruction;
@@ -32,10 +32,10 @@ pub(crate) async fn of_removal(engine: &Engine, id: &str) -> Destruction {
     destruction
 }
 
-async fn in_history(engine: &Engine, id: &str) -> Destruction {
+async fn in_history(engine: &Engine, id: &ContainerId) -> Destruction {
     let events = recent(engine, ["destroy", "prune"]).await;
     let events = events.iter().filter(|event| event["Type"] == "container");
-    let mut later = events.skip_while(|event| event["Actor"]["ID"] != id);
+    let mut later = events.skip_while(|event| event["Actor"]["ID"] != id.as_str());
     let name = |event: &Value| event["Actor"]["Attributes"]["name"].text().to_owned();
     let name = later.next().map(name);
     Destruction {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::docker::Json;
+use crate::docker::{ContainerId, ContainerIdBuf, Json};
 
 /// A crash after a longer run begins no loop.
 const MAX_RUN_TIME: Duration = Duration::from_secs(300);
@@ -15,7 +15,7 @@ const MARGIN: Duration = Duration::from_secs(5);
 
 /// The runs of this node's containers since a command has last stopped them, by their ids.
 #[derive(Debug, Default)]
-pub(super) struct Crashes(BTreeMap<String, Runs>);
+pub(super) struct Crashes(BTreeMap<ContainerIdBuf, Runs>);
 
 #[derive(Debug, Default)]
 struct Runs {
@@ -30,7 +30,10 @@ struct Runs {
 impl Crashes {
     /// Applies an event of a container. `is_stop` states that a command has caused it.
     pub(super) fn apply(&mut self, event: &Value, is_stop: bool) {
-        let (id, action) = (event["Actor"]["ID"].text(), event["Action"].text());
+        let (id, action) = (
+            ContainerId::new(event["Actor"]["ID"].text()),
+            event["Action"].text(),
+        );
         if action == "destroy" {
             self.0.remove(id);
             return;
@@ -53,12 +56,12 @@ impl Crashes {
     }
 
     /// Whether a container has ended without a command.
-    pub(super) fn has_exited(&self, id: &str) -> bool {
+    pub(super) fn has_exited(&self, id: &ContainerId) -> bool {
         self.0.get(id).is_some_and(|runs| runs.has_exited)
     }
 
     /// Whether the last two runs of a container have crashed, and the current one has not outlasted them clearly.
-    pub(super) fn is_looping(&self, id: &str) -> bool {
+    pub(super) fn is_looping(&self, id: &ContainerId) -> bool {
         let Some(Runs {
             started: Some(started),
             crashed_after: [Some(last), Some(earlier)],

@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
 use super::{Inventories, StoredState};
-use crate::docker::labels;
+use crate::docker::{ContainerIdBuf, labels};
 use crate::error::{Error, Fault, Result};
 use crate::model::{
     AnyContainer, Capability, ContainerSummary, DesiredState, DesiredStates, RunState, ServiceId,
@@ -67,7 +67,7 @@ pub(super) fn stand_in(state: &DesiredState, number: u32, local: NodeAddr) -> Op
         all_labels[arpanet_core::label::REVISION] = id.as_str().into();
     }
     let container = ContainerSummary {
-        id: id.clone(),
+        id: ContainerIdBuf(id.clone()),
         name: state.replica_name(number),
         image: revision.map(|own| own.image.clone()).unwrap_or_default(),
         created: revision

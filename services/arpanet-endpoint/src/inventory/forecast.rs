@@ -6,6 +6,7 @@ use arpanet_core::NodeAddr;
 use arpanet_core::application::{Cause, ServingState};
 use arpanet_core::relocation::FailoverSettings;
 
+use crate::docker::ContainerIdBuf;
 use crate::model::{AnyContainer, Condition, ContainerSummary, policy};
 
 /// What decides whether a container fails over.
@@ -16,7 +17,7 @@ pub(super) struct FailoverForecast<'a> {
     /// The nodes that are up, and whose engine responds.
     pub(super) working: BTreeSet<NodeAddr>,
     /// See [`Inventory::failed_takeovers`](crate::model::Inventory::failed_takeovers).
-    pub(super) failures: BTreeMap<&'a String, &'a String>,
+    pub(super) failures: BTreeMap<&'a ContainerIdBuf, &'a String>,
 }
 
 impl FailoverForecast<'_> {

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::Inventories;
-use crate::docker::Container;
+use crate::docker::{Container, ContainerId, ContainerIdBuf};
 use crate::transport::{Engine, peer_requests};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -21,7 +21,7 @@ peer_requests! {
 
 /// The entries by their ids.
 #[derive(Debug, Default)]
-pub(super) struct LastSeen(BTreeMap<String, Entry>);
+pub(super) struct LastSeen(BTreeMap<ContainerIdBuf, Entry>);
 
 #[derive(Debug)]
 struct Entry {
@@ -31,14 +31,18 @@ struct Entry {
 }
 
 impl LastSeen {
-    pub(super) fn get(&self, id: &str) -> Option<Container> {
+    pub(super) fn get(&self, id: &ContainerId) -> Option<Container> {
         serde_json::from_str(&self.0.get(id)?.listed)
             .ok()
             .map(Container::new)
     }
 
     /// Replaces the containers that a list has requested by those that it has returned.
-    pub(super) fn update(&mut self, was_requested: impl Fn(&String) -> bool, list: &[Container]) {
+    pub(super) fn update(
+        &mut self,
+        was_requested: impl Fn(&ContainerIdBuf) -> bool,
+        list: &[Container],
+    ) {
         self.0.retain(|id, _| !was_requested(id));
         for container in list {
             let (image_id, listed) = (
@@ -53,22 +57,22 @@ impl LastSeen {
 
 impl Inventories {
     /// Whether this node's engine had a container when it was last asked for that. The inventory also keeps one that will be restored.
-    pub(crate) fn lists(&self, id: &str) -> bool {
+    pub(crate) fn lists(&self, id: &ContainerId) -> bool {
         self.last_seen.lock().0.contains_key(id)
     }
 
     /// Returns a container of this node as its engine has last listed it.
-    pub(crate) fn last_listed(&self, id: &str) -> Option<Container> {
+    pub(crate) fn last_listed(&self, id: &ContainerId) -> Option<Container> {
         self.last_seen.lock().get(id)
     }
 
     /// Makes [`lists`](Self::lists) false for a container that this node has just removed.
-    pub(crate) fn note_removal(&self, id: &str) {
+    pub(crate) fn note_removal(&self, id: &ContainerId) {
         self.last_seen.lock().0.remove(id);
     }
 
     /// Returns the ids of all containers for which [`lists`](Self::lists) is true.
-    pub(crate) fn listed_ids(&self) -> BTreeSet<String> {
+    pub(crate) fn listed_ids(&self) -> BTreeSet<ContainerIdBuf> {
         self.last_seen.lock().0.keys().cloned().collect()
     }
 

@@ -13,7 +13,10 @@ use super::observation::{Observation, needs_inspection, summary_labels};
 use super::queue::Effect;
 use super::records::Records;
 use super::{Inventories, cause, vanished};
-use crate::docker::{Container, Json, NETWORK_DRIVER, PENDING_SUFFIX, Status, Volume, mounts};
+use crate::docker::{
+    Container, ContainerId, ContainerIdBuf, Json, NETWORK_DRIVER, PENDING_SUFFIX, Status, Volume,
+    mounts,
+};
 use crate::error::Result;
 use crate::model::Caller;
 use crate::model::{
@@ -38,18 +41,18 @@ pub(super) struct Changes {
     /// Like `info`, it is set only after a new connection.
     pub(super) downtime: Option<Downtime>,
     pub(super) all_containers: bool,
-    pub(super) container_ids: BTreeSet<String>,
+    pub(super) container_ids: BTreeSet<ContainerIdBuf>,
     pub(super) container_names: BTreeSet<String>,
     /// The containers that need a reading only if the inventory lacks the effect of their event.
-    pub(super) effects: Vec<(String, Effect)>,
+    pub(super) effects: Vec<(ContainerIdBuf, Effect)>,
     /// The `container_ids` that are known to be gone.
-    pub(super) removed: BTreeSet<String>,
+    pub(super) removed: BTreeSet<ContainerIdBuf>,
     /// The containers whose event can arrive before the engine's list shows the change. They are
     /// inspected first, because an inspection waits for the change.
-    pub(super) unsettled: BTreeSet<String>,
+    pub(super) unsettled: BTreeSet<ContainerIdBuf>,
     /// The containers that have joined or left a network. Only the running ones are treated as
     /// `unsettled`, because the inspection of a starting container would block.
-    pub(super) network_events: BTreeSet<String>,
+    pub(super) network_events: BTreeSet<ContainerIdBuf>,
     /// See [`Observation::is_dismissed`], which applies to all `container_ids`.
     pub(super) are_dismissed: bool,
     /// Whether nothing has tried to start the `container_ids` since they were last read. A failed start would only show in an inspection.
@@ -57,16 +60,16 @@ pub(super) struct Changes {
     pub(super) volumes: bool,
     pub(super) paths: bool,
     /// The times of stop commands by container, in nanoseconds since 1970.
-    pub(super) stops: BTreeMap<String, i64>,
+    pub(super) stops: BTreeMap<ContainerIdBuf, i64>,
 }
 
 impl Changes {
-    pub(super) fn add_removal(&mut self, id: &str) {
+    pub(super) fn add_removal(&mut self, id: &ContainerId) {
         self.container_ids.insert(id.to_owned());
         self.removed.insert(id.to_owned());
     }
 
-    fn concerns(&self, container: &String) -> bool {
+    fn concerns(&self, container: &ContainerId) -> bool {
         self.all_containers || self.container_ids.contains(container)
     }
 }
@@ -87,12 +90,12 @@ pub(super) struct LocalInventory {
     pub(super) newly_vanished: Vec<Vanished>,
     /// The times of stop commands by container. They are stored, because a container can end long
     /// after its stop command.
-    pub(super) stops: BTreeMap<String, i64>,
-    unstarted: BTreeMap<String, Unstarted>,
+    pub(super) stops: BTreeMap<ContainerIdBuf, i64>,
+    unstarted: BTreeMap<ContainerIdBuf, Unstarted>,
     /// The running containers that are published as restarting.
-    looping: BTreeSet<String>,
+    looping: BTreeSet<ContainerIdBuf>,
     /// The volumes of the containers that have nothing to do with the cluster, by container.
-    private_volumes: BTreeMap<String, Vec<String>>,
+    private_volumes: BTreeMap<ContainerIdBuf, Vec<String>>,
 }
 
 impl LocalInventory {
@@ -116,7 +119,7 @@ impl LocalInventory {
         &self,
         inventories: &Inventories,
         interval: Duration,
-    ) -> Vec<String> {
+    ) -> Vec<ContainerIdBuf> {
         let (all, crashes) = (self.unstarted.iter(), inventories.crashes.lock());
         let due = all.filter(|(id, unstarted)| {
             // A successor that fails to start is renamed, which causes an event.
@@ -173,7 +176,7 @@ impl LocalInventory {
         changes: &Changes,
         unchanged: Vec<Container>,
     ) -> Result<()> {
-        let is_running = |id: &&String| {
+        let is_running = |id: &&ContainerIdBuf| {
             let container = self.inventory.containers.get(*id);
             container.is_some_and(|container| container.is_running)
         };
@@ -182,7 +185,7 @@ impl LocalInventory {
         for id in BTreeSet::from_iter(running.chain(&changes.unsettled)) {
             if !changes.removed.contains(id) {
                 ended.insert(
-                    id.as_str(),
+                    &**id,
                     inspect(inventories, id)
                         .await?
                         .filter(|it| !it.is_running()),
@@ -193,7 +196,7 @@ impl LocalInventory {
             &inventories.site.local,
             &changes.container_ids - &changes.removed,
         );
-        ids.retain(|id| unchanged.iter().all(|entry| entry.id() != id));
+        ids.retain(|id| unchanged.iter().all(|entry| entry.id() != *id));
         let mut list = match changes.all_containers {
             true => engine.containers(Selection::All).await?,
             false if ids.is_empty() => unchanged,
@@ -290,7 +293,7 @@ impl LocalInventory {
         &mut self,
         inventories: &Inventories,
         changes: &Changes,
-        mut current: BTreeMap<String, ContainerSummary>,
+        mut current: BTreeMap<ContainerIdBuf, ContainerSummary>,
     ) {
         let known = self.inventory.containers.values();
         let missing =
@@ -351,7 +354,7 @@ impl LocalInventory {
 }
 
 /// Returns `None` for a container that has been removed meanwhile, or that its engine cannot describe.
-async fn inspect(inventories: &Inventories, id: &str) -> Result<Option<Container>> {
+async fn inspect(inventories: &Inventories, id: &ContainerId) -> Result<Option<Container>> {
     match inventories.site.local.inspect(id).await {
         Err(error) if error.is_unavailable() => Err(error),
         result => Ok(result.ok()),

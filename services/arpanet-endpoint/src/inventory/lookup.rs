@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use arpanet_core::NodeAddr;
 
 use super::Inventories;
-use crate::docker::{Container, labels};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, labels};
 use crate::error::{Error, Result};
 use crate::model;
 use crate::model::{AnyContainer, ContainerSummary, NO_PREDECESSOR, Place, split_temporary};
@@ -81,13 +81,13 @@ impl Inventories {
             known.name == reference
         });
         // An id never changes its node, so its requests need not wait for the others.
-        if let Some((owner, _)) = nodes.container(reference) {
+        if let Some((owner, _)) = nodes.container(ContainerId::new(reference)) {
             let owner = nodes.select(|node| node.address == owner.address);
             return self.find_on(&owner, reference, parameters).await;
         }
         // The successor of a known container comes from an endpoint, which announces it.
         let is_temporary = split_temporary(reference).is_some_and(|(predecessor, _)| {
-            predecessor == NO_PREDECESSOR
+            NO_PREDECESSOR == predecessor
                 || nodes
                     .containers()
                     .any(|known| known.id.starts_with(predecessor))
@@ -171,7 +171,11 @@ impl Inventories {
     /// Returns the id of the container that stands for one that no engine has: a restored one, or a moved one with that host name.
     ///
     /// Programs use their host name to inspect their own container. It selects only for requests that are `reading`, never for a removal.
-    pub(crate) async fn substitute(&self, reference: &str, is_reading: bool) -> Option<String> {
+    pub(crate) async fn substitute(
+        &self,
+        reference: &str,
+        is_reading: bool,
+    ) -> Option<ContainerIdBuf> {
         let (nodes, removals) = (self.site.nodes(), self.removals());
         let is_meant = |known: &&ContainerSummary| {
             let mut former_ids = known.labels().get(labels::FORMER_IDS).split(',');

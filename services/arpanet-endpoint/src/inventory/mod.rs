@@ -45,7 +45,7 @@ use self::last_seen::LastSeen;
 use self::local::LocalInventory;
 use self::queue::Queue;
 use self::records::Records;
-use crate::docker::{ContainerKey, ContainerKeyBuf, labels};
+use crate::docker::{ContainerIdBuf, ContainerKey, ContainerKeyBuf, labels};
 use crate::error::{Error, Result};
 use crate::images::ImageCatalog;
 use crate::model::{Caller, Capability, DesiredState, DesiredStates};
@@ -103,7 +103,7 @@ struct StoredNode {
 #[derive(Debug, Default)]
 pub(crate) struct Touched {
     /// The ids of the containers with any event. Their recipes can be outdated.
-    pub(crate) containers: BTreeSet<String>,
+    pub(crate) containers: BTreeSet<ContainerIdBuf>,
     /// The names of the keepers that have been removed.
     pub(crate) keepers: BTreeSet<String>,
     /// The keys of the containers that have a spare, and that the engine no longer has.

@@ -16,7 +16,7 @@ use super::local::{Changes, LocalInventory};
 use super::queue::{Queue, stop_command};
 use super::records::{self, Step};
 use super::{Inventories, StoredState};
-use crate::docker::{ApiVersion, ApiVersions, Container, Json, is_anonymous, labels};
+use crate::docker::{ApiVersion, ApiVersions, Container, ContainerId, Json, is_anonymous, labels};
 use crate::error::{Error, Result};
 use crate::images::{ImageCatalog, local};
 use crate::model::{Capability, Details, EngineInfo, Inventory};
@@ -115,6 +115,7 @@ async fn read_events(
                 inventories.touched.lock().keepers.extend(removed);
             }
             ("container", _) => {
+                let id = ContainerId::new(id);
                 inventories.touched.lock().containers.insert(id.to_owned());
                 let has_exited = {
                     let mut crashes = inventories.crashes.lock();
@@ -124,6 +125,7 @@ async fn read_events(
                 queue.add_container_event(&event, has_exited);
             }
             ("network", Some(id)) => {
+                let id = ContainerId::new(id);
                 inventories.touched.lock().containers.insert(id.to_owned());
                 queue.add_network_event(id, event["Action"].text());
             }
@@ -270,9 +272,9 @@ impl Inventories {
     }
 
     /// Publishes the current state of the containers with these ids.
-    pub(crate) async fn refresh_containers(&self, ids: &[&str]) -> Result<()> {
+    pub(crate) async fn refresh_containers(&self, ids: &[&ContainerId]) -> Result<()> {
         let changes = Changes {
-            container_ids: ids.iter().map(ToString::to_string).collect(),
+            container_ids: ids.iter().map(|&id| id.to_owned()).collect(),
             ..Changes::default()
         };
         refresh(self, changes).await
@@ -290,7 +292,7 @@ impl Inventories {
     }
 
     /// Publishes that this node has just removed a container from its engine.
-    pub(crate) async fn publish_removal(&self, id: &str) -> Result<()> {
+    pub(crate) async fn publish_removal(&self, id: &ContainerId) -> Result<()> {
         let mut changes = Changes::default();
         changes.add_removal(id);
         refresh(self, changes).await
@@ -315,7 +317,7 @@ impl Inventories {
     /// Publishes what its engine does not know about a container of this node, such as its deputies.
     pub(crate) async fn amend_details(
         &self,
-        id: &str,
+        id: &ContainerId,
         change: impl FnOnce(&mut Details),
     ) -> Result<()> {
         let amend = |own: &mut Inventory| {
@@ -340,7 +342,7 @@ impl Inventories {
     }
 
     /// Publishes the first line of the error with which the takeover of a container has failed. The further lines are from its log.
-    pub(crate) async fn report_failed_takeover(&self, id: &str, error: &Error) {
+    pub(crate) async fn report_failed_takeover(&self, id: &ContainerId, error: &Error) {
         let line = error.message.lines().next().unwrap_or_default();
         let reason = format!("{line:.MAX_REASON_CHARACTERS$}");
         let _ = self

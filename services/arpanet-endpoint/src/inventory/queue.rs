@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 use super::local::Changes;
-use crate::docker::is_stop_signal;
+use crate::docker::{ContainerId, ContainerIdBuf, is_stop_signal};
 use crate::docker::{Json, Labels};
 use crate::model::{ContainerSummary, Inventory, ServiceId};
 
@@ -51,7 +51,8 @@ impl Queue {
 
     /// Adds an event of a container. `has_exited` states that the container has ended without a command.
     pub(super) fn add_container_event(&self, event: &Value, has_exited: bool) {
-        let (id, attributes) = (event["Actor"]["ID"].text(), &event["Actor"]["Attributes"]);
+        let id = ContainerId::new(event["Actor"]["ID"].text());
+        let attributes = &event["Actor"]["Attributes"];
         let action = event["Action"].text();
         let has_ingress = Labels(attributes).is_set(label::INGRESS);
         let is_single = matches!(ServiceId::of("", Labels(attributes)), ServiceId::Single(_));
@@ -77,7 +78,7 @@ impl Queue {
     }
 
     /// Adds the event of a network that the container with this id has joined or left.
-    pub(super) fn add_network_event(&self, id: &str, action: &str) {
+    pub(super) fn add_network_event(&self, id: &ContainerId, action: &str) {
         self.add(|changes| {
             match action {
                 "connect" => changes.effects.push((id.to_owned(), Effect::Connection)),
@@ -92,7 +93,7 @@ impl Queue {
     }
 
     /// Returns the time of a container's waiting stop command, in nanoseconds since 1970.
-    pub(super) fn stop_time(&self, id: &str) -> Option<i64> {
+    pub(super) fn stop_time(&self, id: &ContainerId) -> Option<i64> {
         self.changes.lock().stops.get(id).copied()
     }
 
@@ -105,7 +106,7 @@ impl Queue {
                 changes.container_ids.insert(id);
             }
         }
-        let is_read = |id: &String| changes.container_ids.contains(id);
+        let is_read = |id: &ContainerIdBuf| changes.container_ids.contains(id);
         changes.unsettled.retain(is_read);
         changes.network_events.retain(is_read);
         queued.stops = changes.stops.extract_if(.., |id, _| !is_read(id)).collect();
@@ -113,7 +114,7 @@ impl Queue {
     }
 
     /// Drops the events of containers that are about to be read anyway. Keeps those that need an inspection, or report a stop or a removal.
-    pub(super) fn skip(&self, ids: &BTreeSet<String>) {
+    pub(super) fn skip(&self, ids: &BTreeSet<ContainerIdBuf>) {
         let changes = &mut *self.changes.lock();
         for id in ids {
             let has_more = changes.unsettled.contains(id)
@@ -128,11 +129,11 @@ impl Queue {
 }
 
 /// Returns the container and the time of an event that a command such as `docker stop` has caused.
-pub(super) fn stop_command(event: &Value) -> Option<(String, i64)> {
+pub(super) fn stop_command(event: &Value) -> Option<(ContainerIdBuf, i64)> {
     let (action, actor) = (event["Action"].text(), &event["Actor"]);
     let is_kill = action == "kill" && is_stop_signal(actor["Attributes"]["signal"].text());
     let time = event["timeNano"].as_i64()?;
-    (is_kill || action == "stop").then(|| (actor["ID"].text().to_owned(), time))
+    (is_kill || action == "stop").then(|| (ContainerId::new(actor["ID"].text()).to_owned(), time))
 }
 
 #[cfg(test)]
@@ -148,16 +149,16 @@ mod tests {
             "id": "1", "name": "web", "image": "web", "created": 0, "is_running": state.is_running(), "labels": {},
             "details": {"state": state, "since": 0},
         });
-        let mut inventory = Inventory::default();
-        (inventory.containers).insert("1".to_owned(), serde_json::from_value(summary).unwrap());
+        let (mut inventory, id) = (Inventory::default(), ContainerId::new("1"));
+        (inventory.containers).insert(id.to_owned(), serde_json::from_value(summary).unwrap());
         let (queue, mut crashes) = (Queue::default(), Crashes::default());
         for action in actions {
             let actor = json!({"ID": "1", "Attributes": {"name": "web", label::SERVICE: "web"}});
             let event = json!({"Action": action, "Actor": actor, "timeNano": 1});
             crashes.apply(&event, stop_command(&event).is_some());
             match action.ends_with("connect") {
-                true => queue.add_network_event("1", action),
-                false => queue.add_container_event(&event, crashes.has_exited("1")),
+                true => queue.add_network_event(id, action),
+                false => queue.add_container_event(&event, crashes.has_exited(id)),
             }
         }
         queue.take(&inventory) != Changes::default()

@@ -12,6 +12,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::docker::ContainerIdBuf;
 use crate::model::DesiredState;
 use crate::model::{
     AnyContainer, ContainerSummary, EngineInfo, Inventory, UsedPath, Vanished, VolumeSummary,
@@ -235,7 +236,7 @@ pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inv
         paths: by_key(paths, |used| &used.path),
         removals: items(records, "removals").collect(),
         stops: items(records, "stops").collect(),
-        failed_takeovers: items::<(String, String)>(records, "failed-takeovers").collect(),
+        failed_takeovers: items::<(ContainerIdBuf, String)>(records, "failed-takeovers").collect(),
         stuck_removals: by_key(stuck_removals, |stuck| &stuck.object),
         transfers: items(records, "transfers").collect(),
         kept_networks: items(records, "kept-networks").collect(),
@@ -248,7 +249,7 @@ pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inv
     }
 }
 
-fn by_key<T>(items: impl Iterator<Item = T>, key: fn(&T) -> &String) -> BTreeMap<String, T> {
+fn by_key<K: Ord + Clone, T>(items: impl Iterator<Item = T>, key: fn(&T) -> &K) -> BTreeMap<K, T> {
     items.map(|item| (key(&item).clone(), item)).collect()
 }
 

@@ -14,9 +14,9 @@ use super::builder::stored_request;
 use super::revisions;
 use super::successor::Changes;
 use super::{Services, spares, successor};
-use crate::docker::Container;
 use crate::docker::Settings;
 use crate::docker::labels::{self, ASIDE_SUFFIX};
+use crate::docker::{Container, ContainerIdBuf};
 use crate::error::{Fault, Optional, Result};
 use crate::model::{AnyContainer, ServiceId, means, temporary_name};
 use crate::model::{Generation, Place, split_temporary_of};
@@ -30,18 +30,18 @@ const ORPHAN_TIME: Duration = Duration::from_secs(60);
 
 peer_requests! {
     /// Sets a container aside, in place of an earlier one of its `replica`. It keeps running if it does.
-    POST "aside/put" since KEEPERS: SetAside(container: String, replica: String) -> ();
+    POST "aside/put" since KEEPERS: SetAside(container: ContainerIdBuf, replica: String) -> ();
     /// Gives a container that is set aside the name of its `replica` again.
-    POST "aside/return" since KEEPERS: Reinstate(container: String, replica: String) -> ();
+    POST "aside/return" since KEEPERS: Reinstate(container: ContainerIdBuf, replica: String) -> ();
     /// Creates a sidecar again for another `owner`, and returns its new id.
-    POST "aside/rejoin" since KEEPERS: Rejoin(container: String, owner: String) -> String;
+    POST "aside/rejoin" since KEEPERS: Rejoin(container: ContainerIdBuf, owner: ContainerIdBuf) -> ContainerIdBuf;
     /// Turns a successor that has not started into one that stops first when a client starts it. Returns its new id.
-    POST "aside/postpone" since DESIRED_STATE: Postpone(container: String, generation: Generation, owner: String) -> String;
+    POST "aside/postpone" since DESIRED_STATE: Postpone(container: ContainerIdBuf, generation: Generation, owner: ContainerIdBuf) -> ContainerIdBuf;
 }
 
 /// The inspections of the containers that are set aside, and since when this process knows them, by their ids.
 #[derive(Debug, Default)]
-pub(crate) struct Registry(Mutex<BTreeMap<String, (Container, Instant)>>);
+pub(crate) struct Registry(Mutex<BTreeMap<ContainerIdBuf, (Container, Instant)>>);
 
 impl Registry {
     fn add(&self, container: Container) {
@@ -63,7 +63,7 @@ impl Registry {
         self.0
             .lock()
             .values()
-            .any(|(own, _)| [own.id(), own.key().as_str()].contains(&reference))
+            .any(|(own, _)| [own.id().as_str(), own.key().as_str()].contains(&reference))
     }
 }
 
@@ -149,7 +149,7 @@ pub(crate) async fn rejoin(
         container: id,
         owner,
     }: Rejoin,
-) -> Result<String> {
+) -> Result<ContainerIdBuf> {
     services.site.local.stop(&id).await?;
     let earlier = services.site.local.inspect(&id).await?;
     let changes = Changes {
@@ -160,7 +160,7 @@ pub(crate) async fn rejoin(
 }
 
 /// Handles [`Postpone`]. An engine cannot give an existing container another label.
-pub(crate) async fn postpone(services: Arc<Services>, request: Postpone) -> Result<String> {
+pub(crate) async fn postpone(services: Arc<Services>, request: Postpone) -> Result<ContainerIdBuf> {
     let earlier = services.site.local.inspect(&request.container).await?;
     let replica = split_temporary_of(earlier.name(), earlier.labels())
         .map_or(earlier.name(), |(_, replica)| replica);
@@ -183,7 +183,7 @@ async fn replace(
     earlier: &Container,
     name: &str,
     changes: &Changes,
-) -> Result<String> {
+) -> Result<ContainerIdBuf> {
     let (site, engine, id) = (&services.site, &services.site.local, earlier.id());
     spares::give_up(&services.inventories, earlier.key()).await?;
     let temporary = temporary_name(id, Place::of(name, earlier.labels(), false).0);

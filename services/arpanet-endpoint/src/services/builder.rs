@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
-use crate::docker::{ApiVersion, Container, ContainerKey, ContainerKeyBuf, Endpoints, Settings};
+use crate::docker::{
+    ApiVersion, Container, ContainerIdBuf, ContainerKey, ContainerKeyBuf, Endpoints, Settings,
+};
 use crate::error::Result;
 use crate::files::uploads::{self, Upload};
 use crate::model::AnyContainer;
@@ -18,7 +20,7 @@ peer_requests! {
     /// Stores the request for the container with this key, which the node is about to get.
     POST "containers/remember" since KEEPERS: Remember(key: ContainerKeyBuf; request: StoredRequest) -> ();
     /// Records that a hook has run a command in the container with this id.
-    POST "containers/hook" since KEEPERS: NoteHook(container: String) -> ();
+    POST "containers/hook" since KEEPERS: NoteHook(container: ContainerIdBuf) -> ();
 }
 
 /// The request that has created a container, as its engine has received it.

@@ -8,7 +8,7 @@ use arpanet_core::{Cluster, NodeAddr, label};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::docker::{ContainerKey, labels};
+use crate::docker::{ContainerIdBuf, ContainerKey, labels};
 use crate::error::Result;
 use crate::model::{AnyContainer, ContainerSummary, published_label};
 use crate::transport::Site;
@@ -87,7 +87,7 @@ pub(super) fn ports_of(
 #[derive(Debug, Default)]
 pub(super) struct Forwarding {
     /// By the ids of the containers.
-    applied: BTreeMap<String, NodeAddr>,
+    applied: BTreeMap<ContainerIdBuf, NodeAddr>,
 }
 
 impl Forwarding {

@@ -39,6 +39,7 @@ use std::sync::Arc;
 
 use self::relocation::transfer::source;
 use crate::decisions::placed::Creation;
+use crate::docker::ContainerIdBuf;
 use crate::files::copies::Copies;
 use crate::images::ImageCatalog;
 use crate::inventory::Inventories;
@@ -55,9 +56,9 @@ pub(crate) struct Services {
     /// The containers that this node is creating, or has just created.
     creations: parking_lot::Mutex<Vec<Creation>>,
     /// The dependencies of this node's containers by their ids, so that each is inspected only once for them.
-    dependencies: parking_lot::Mutex<BTreeMap<String, Arc<Dependencies>>>,
+    dependencies: parking_lot::Mutex<BTreeMap<ContainerIdBuf, Arc<Dependencies>>>,
     /// The ids of this node's sidecars, with those of their owners, as of the last [survey](recipe::neighbours).
-    owners: parking_lot::Mutex<BTreeMap<String, String>>,
+    owners: parking_lot::Mutex<BTreeMap<ContainerIdBuf, ContainerIdBuf>>,
     pub(crate) aside: aside::Registry,
     pub(crate) holdings: revisions::custody::Holdings,
     /// A start that prefers addresses holds this exclusively, until its container has them.

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::homes;
 use super::start::Inspected;
 use crate::decisions::creation::Plan;
-use crate::docker::{Binding, Container, Settings, Status};
+use crate::docker::{Binding, Container, ContainerIdBuf, Settings, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::model::{AnyContainer, Member, Place};
 use crate::transport::{Change, ClusterLock, LocalLock, Parameters, Site, Verb, peer_requests};
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 peer_requests! {
     /// Makes the home node of a container's ports start or restart it on its `node`.
-    POST "start" since MOVES: StartAtHome(parameters: Parameters, action: Verb, node: NodeAddr, container: String) -> Change;
+    POST "start" since MOVES: StartAtHome(parameters: Parameters, action: Verb, node: NodeAddr, container: ContainerIdBuf) -> Change;
 }
 
 /// The ports of an inspected container.

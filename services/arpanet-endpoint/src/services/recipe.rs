@@ -13,7 +13,9 @@ use crate::decisions::fit::{Demands, lacks_restriction};
 use crate::decisions::moves::MoveCandidate;
 use crate::decisions::overlap::requested_order;
 use crate::decisions::portability::{Neighbour, PortabilityFacts};
-use crate::docker::{ApiVersion, Container, Endpoints, Mount, Settings, Status, Volume, labels};
+use crate::docker::{
+    ApiVersion, Container, ContainerIdBuf, Endpoints, Mount, Settings, Status, Volume, labels,
+};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::files::FileBundle;
 use crate::files::uploads::{self, Upload};
@@ -30,7 +32,7 @@ peer_requests! {
 /// Everything that a successor needs, except for the content of its images and volumes. Deputies store it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Recipe {
-    pub(super) id: String,
+    pub(super) id: ContainerIdBuf,
     pub(super) name: String,
     pub(super) settings: Settings,
     /// The version of Docker's API in which the settings were requested. `None` for those of an inspection.
@@ -128,7 +130,7 @@ impl Package {
     pub(super) async fn for_transfer(
         services: &Services,
         inspected: Container,
-        party: &[String],
+        party: &[ContainerIdBuf],
     ) -> Result<Self> {
         let (site, neighbours) = (&services.site, neighbours(services).await?);
         let facts = describe(site, inspected.clone(), None);

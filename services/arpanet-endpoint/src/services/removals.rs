@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::reconciler::{Duty, Wake};
 use super::{Services, spares};
-use crate::docker::Container;
+use crate::docker::{Container, ContainerId};
 use crate::error::{Error, Result};
 use crate::inventory::{Inventories, StoredState};
 use crate::model::{AnyContainer, Removal};
@@ -26,15 +26,16 @@ pub(crate) async fn remove(inventories: Arc<Inventories>, request: Remove) -> Re
     let site = &inventories.site;
     let inventory = site.inventory();
     let mut inspected = None;
-    let found: &(dyn AnyContainer + Sync) = match inventory.containers.get(&container) {
-        Some(known) => known,
-        None => {
-            let Ok(found) = site.local.inspect(&container).await else {
-                return site.local.remove_in_engine(&container, options).await;
-            };
-            inspected.insert(found)
-        }
-    };
+    let found: &(dyn AnyContainer + Sync) =
+        match inventory.containers.get(ContainerId::new(&container)) {
+            Some(known) => known,
+            None => {
+                let Ok(found) = site.local.inspect(&container).await else {
+                    return site.local.remove_in_engine(&container, options).await;
+                };
+                inspected.insert(found)
+            }
+        };
     let (id, key) = (&*found.id().to_owned(), &*found.key().to_owned());
     let _lock = site.lock_locally(LocalLock::Spare(key)).await;
     if options.is_prune && inventories.claims.has_spare(key) {

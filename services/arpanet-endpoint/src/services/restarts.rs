@@ -15,7 +15,7 @@ use super::Services;
 use super::reconciler::{Duty, Wake};
 use super::replacement::readiness;
 use super::start::Inspected;
-use crate::docker::Status;
+use crate::docker::{ContainerIdBuf, Status};
 use crate::error::Result;
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, Place, ServiceId, policy};
@@ -32,7 +32,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Restarts {
     /// By the ids of the containers. A restart of the agent resets them.
-    histories: BTreeMap<String, Arc<Mutex<History>>>,
+    histories: BTreeMap<ContainerIdBuf, Arc<Mutex<History>>>,
 }
 
 #[derive(Debug, Default)]
@@ -116,7 +116,7 @@ async fn restart_in_turn(
     known: &ContainerSummary,
     history: &Mutex<History>,
 ) -> Result<()> {
-    let (site, id) = (&inventories.site, known.id.as_str());
+    let (site, id) = (&inventories.site, &*known.id);
     let service = || ServiceId::of(&known.name, known.labels()).to_string();
     let peers = known
         .labels()

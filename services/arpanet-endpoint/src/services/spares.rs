@@ -13,7 +13,9 @@ use tokio::time::{Instant, sleep};
 use super::reconciler::{Duty, Wake};
 use super::successor::Changes;
 use super::{Services, successor};
-use crate::docker::{Container, ContainerKey, ContainerKeyBuf, Status};
+use crate::docker::{
+    Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf, Status,
+};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::{Inventories, Owner, cause};
 use crate::keepers;
@@ -33,7 +35,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// [`Fault::NotFound`] if the container or its image is missing, and those of the engine and the disk.
-pub(crate) async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
+pub(crate) async fn keep(inventories: &Inventories, id: &ContainerId) -> Result<()> {
     let (site, engine) = (&inventories.site, &inventories.site.local);
     let container = engine.inspect(id).await?;
     if !container.is_placed() {
@@ -154,7 +156,7 @@ async fn find_once(inventories: &Inventories, key: &ContainerKey) -> Result<Opti
 }
 
 /// Returns the id of the new container, or `None` if there should or can be none.
-async fn restore(inventories: &Inventories, spare: &Container) -> Result<Option<String>> {
+async fn restore(inventories: &Inventories, spare: &Container) -> Result<Option<ContainerIdBuf>> {
     let (site, engine) = (&inventories.site, &inventories.site.local);
     let destruction = cause::of_removal(engine, spare.id()).await;
     if destruction.is_by_command && !is_leaving(inventories, spare.key()) {

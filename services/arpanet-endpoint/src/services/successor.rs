@@ -8,7 +8,10 @@ use std::path::PathBuf;
 use super::builder::{Blueprint, Purpose};
 use super::recipe::{Arrival, Recipe};
 use super::{Services, homes};
-use crate::docker::{Container, ContainerKeyBuf, Settings, is_anonymous, is_docker_socket, labels};
+use crate::docker::{
+    Container, ContainerId, ContainerIdBuf, ContainerKeyBuf, Settings, is_anonymous,
+    is_docker_socket, labels,
+};
 use crate::error::Result;
 use crate::files::copies::{self, CopiedFiles};
 use crate::files::uploads;
@@ -21,7 +24,7 @@ const MAX_FORMER_IDS: usize = 8;
 
 peer_requests! {
     /// Creates the successor of a container without data, and returns its id.
-    POST "relocation/receive" since MOVES: Receive(generation: Generation; arrival: Arrival) -> String;
+    POST "relocation/receive" since MOVES: Receive(generation: Generation; arrival: Arrival) -> ContainerIdBuf;
 }
 
 /// The settings that only the successor has.
@@ -43,7 +46,11 @@ impl Successor<'_> {
     }
 
     /// Returns the id of the successor. It and its sidecars have temporary names, and are removed after a minute unless they get others.
-    pub(crate) async fn create(self, services: &Services, arrival: Arrival) -> Result<String> {
+    pub(crate) async fn create(
+        self,
+        services: &Services,
+        arrival: Arrival,
+    ) -> Result<ContainerIdBuf> {
         let Arrival { mut recipe, from } = arrival;
         let (nodes, recipes) = (services.site.nodes(), std::mem::take(&mut recipe.sidecars));
         let sidecars = Vec::from_iter(recipes.into_iter().map(|sidecar| {
@@ -74,7 +81,7 @@ impl Successor<'_> {
         mut recipe: Recipe,
         from: &str,
         sidecars: Vec<ContainerKeyBuf>,
-    ) -> Result<String> {
+    ) -> Result<ContainerIdBuf> {
         let (site, engine) = (&*services.site, &services.site.local);
         let files = recipe.files.install(&services.copies, &self.key).await?;
         let mut settings = recipe.settings.clone();
@@ -162,7 +169,7 @@ impl Successor<'_> {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Changes {
     /// The id of its owner, if it is a sidecar that gets another one.
-    pub(crate) owner: Option<String>,
+    pub(crate) owner: Option<ContainerIdBuf>,
     pub(crate) labels: BTreeMap<String, String>,
 }
 
@@ -172,11 +179,12 @@ pub(super) async fn recreate(
     spare: &Container,
     name: &str,
     changes: &Changes,
-) -> Result<String> {
+) -> Result<ContainerIdBuf> {
     let (mut settings, mut original) = (spare.settings(), OriginalRequest::of(spare.labels()));
     if let Some(owner) = changes
         .owner
         .as_deref()
+        .map(ContainerId::as_str)
         .or(settings.owner())
         .map(str::to_owned)
     {

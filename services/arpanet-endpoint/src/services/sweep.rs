@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::reconciler::{Duty, Wake};
 use super::revisions::logs;
 use super::{Services, aside};
-use crate::docker::ContainerKey;
+use crate::docker::{ContainerId, ContainerKey};
 use crate::model::AnyContainer;
 use crate::transport::store::{self, Stored};
 
@@ -31,7 +31,7 @@ impl Duty for Sweep {
         let site = &services.site;
         let (nodes, inventory) = (site.nodes(), site.inventory());
         let is_deputy = |id: &str| {
-            let found = nodes.container(id);
+            let found = nodes.container(ContainerId::new(id));
             found.is_some_and(|(_, known)| known.deputies().contains(&site.local.node))
         };
         store::sweep(site, Stored::Recipe, is_deputy).await;
@@ -53,7 +53,8 @@ impl Duty for Sweep {
             .await;
             for kind in [Stored::Uploads, Stored::Hook] {
                 store::sweep(site, kind, |id| {
-                    inventory.containers.contains_key(id) || services.aside.has(id)
+                    inventory.containers.contains_key(ContainerId::new(id))
+                        || services.aside.has(id)
                 })
                 .await;
             }

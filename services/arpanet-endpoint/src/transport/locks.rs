@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::response::{self, read_body};
 use super::{Body, BodySender, Call, Engine, Site, Streamed, peer_requests};
-use crate::docker::ContainerKey;
+use crate::docker::{ContainerId, ContainerKey};
 use crate::error::{Error, Result};
 use crate::model::{ServiceId, stable_hash};
 
@@ -89,13 +89,13 @@ pub(crate) enum LocalLock<'a> {
     /// A task changes the staging volumes with this id.
     Transfer(&'a str),
     /// A task drains and stops the container with this id.
-    Retirement(&'a str),
+    Retirement(&'a ContainerId),
     /// A task starts a container with this port of its home node.
     Port(PublicPort),
     /// A task restores or removes the container with this key.
     Spare(&'a ContainerKey),
     /// A task changes the stored uploads of the container with this id.
-    Uploads(&'a str),
+    Uploads(&'a ContainerId),
     /// Each export of this volume has a reference to the mutex, and no task locks it.
     Export(&'a str),
     /// The [command](super::OpenCall) with this id has a reference to the mutex, and no task locks it.

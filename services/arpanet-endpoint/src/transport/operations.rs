@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::peer::Reply;
 use super::retry::{RACE_INTERVAL, RACE_TIME};
 use super::{Change, Engine, Request};
-use crate::docker::Parameters;
 use crate::docker::{Container, ContainerKey, Json, Settings, Status, Volume, labels};
+use crate::docker::{ContainerIdBuf, Parameters};
 use crate::error::{Fault, Optional, Result};
 
 /// The limit for a call that does not wait for a container's program. A hung mount must not keep the lock of a service for ever.
@@ -70,7 +70,7 @@ impl RemovalOptions {
 #[derive(Debug)]
 pub(crate) enum Selection<'a> {
     All,
-    Ids(&'a BTreeSet<String>),
+    Ids(&'a BTreeSet<ContainerIdBuf>),
     /// Those that have all these labels, each written as `NAME` or `NAME=VALUE`.
     Labels(&'a [String]),
     /// The one with this [key](crate::model::AnyContainer::key).
@@ -84,7 +84,7 @@ impl Selection<'_> {
         let request = Request::get("/containers/json").param("all", true);
         match *self {
             Self::All => request,
-            Self::Ids(ids) => request.filter("id", ids),
+            Self::Ids(ids) => request.filter("id", ids.iter().map(|id| id.as_str())),
             Self::Labels(labels) => request.filter("label", labels),
             Self::Key(key) if labels::is_container_id(key.as_str()) => {
                 request.filter("id", [key.as_str()])

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::response::{self, check_status};
 use super::{Body, Engine, Parameters, Request, Response, Verb};
-use crate::docker::ContainerKeyBuf;
+use crate::docker::{ContainerIdBuf, ContainerKeyBuf};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Capability, Generation, addresses};
 
@@ -192,6 +192,7 @@ macro_rules! text_parameters {
 
 text_parameters! {
     String: |text| text, |text| Some(text.to_owned());
+    ContainerIdBuf: |id| id.0, |text| Some(ContainerIdBuf(text.to_owned()));
     ContainerKeyBuf: |key| key.0, |text| Some(ContainerKeyBuf(text.to_owned()));
     bool: |flag| flag.to_string(), |text| Some(text == "true");
     NodeAddr: |node| node.to_string(), |text| text.parse().ok();
@@ -212,6 +213,20 @@ impl Parameter for Vec<String> {
 
     fn read(name: &str, request: &mut Request) -> Result<Self> {
         Ok(request.query.all(name).map(str::to_owned).collect())
+    }
+}
+
+impl Parameter for Vec<ContainerIdBuf> {
+    fn write(self, name: &str, request: Request) -> Request {
+        Vec::from_iter(self.into_iter().map(|id| id.0)).write(name, request)
+    }
+
+    fn read(name: &str, request: &mut Request) -> Result<Self> {
+        Ok(request
+            .query
+            .all(name)
+            .map(|id| ContainerIdBuf(id.to_owned()))
+            .collect())
     }
 }
 

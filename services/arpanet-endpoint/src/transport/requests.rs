@@ -2,16 +2,16 @@
 
 use super::retry::can_be_race;
 use super::{Engine, RemovalOptions, peer_requests};
-use crate::docker::{Container, ContainerKey, ContainerKeyBuf};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf};
 use crate::error::{Fault, Optional, Result};
 
 peer_requests! {
     /// Makes a node publish its volumes and these containers at once. The reply comes when all nodes have received them.
     ///
     /// `stopped` states that a client has stopped a container that was not running. Engines send no event for that.
-    POST "refresh" since ENDPOINT: Refresh(container: Vec<String>, stopped: bool, skip_volumes: bool) -> ();
+    POST "refresh" since ENDPOINT: Refresh(container: Vec<ContainerIdBuf>, stopped: bool, skip_volumes: bool) -> ();
     /// Protects a container from prunes until it runs under its own name.
-    POST "pruning/keep" since KEEPERS: Keep(container: String) -> ();
+    POST "pruning/keep" since KEEPERS: Keep(container: ContainerIdBuf) -> ();
     /// Returns the container with a key, after restoring it if a prune has removed it.
     POST "pruning/restore" since KEEPERS: Restore(key: ContainerKeyBuf) -> Option<Container>;
     /// Ends the keepers of removed containers now. They would otherwise end a moment after a client's `rmi` or prune.
@@ -22,13 +22,13 @@ peer_requests! {
 
 impl Engine {
     /// Returns when all nodes know the volumes of this engine, and the containers with these ids. A failure of its host cannot hide them then.
-    pub(crate) async fn announce(&self, ids: &[&str]) -> Result<()> {
-        let ids = Vec::from_iter(ids.iter().map(ToString::to_string));
+    pub(crate) async fn announce(&self, ids: &[&ContainerId]) -> Result<()> {
+        let ids = Vec::from_iter(ids.iter().map(|&id| id.to_owned()));
         self.ask(Refresh::with(ids, false, false)).await
     }
 
     /// Same as [`announce`](Self::announce), after the creation, renaming or removal of a container, if that has created no named volume.
-    pub(crate) async fn announce_container(&self, id: &str) -> Result<()> {
+    pub(crate) async fn announce_container(&self, id: &ContainerId) -> Result<()> {
         self.ask(Refresh::with([id.to_owned()], false, true)).await
     }
 
@@ -36,11 +36,11 @@ impl Engine {
     ///
     /// # Errors
     /// Only those that a prune can have caused. Others are logged, because a deploy must not be worse than on one engine.
-    pub(crate) async fn keep(&self, id: &str) -> Result<()> {
+    pub(crate) async fn keep(&self, id: &ContainerId) -> Result<()> {
         let Err(error) = self.ask(Keep::with(id)).await.unless(Fault::Unsupported) else {
             return Ok(());
         };
-        tracing::warn!(%error, container = id, "could not protect a container from a prune");
+        tracing::warn!(%error, container = id.as_str(), "could not protect a container from a prune");
         match can_be_race(&error) {
             true => Err(error),
             false => Ok(()),
@@ -48,7 +48,7 @@ impl Engine {
     }
 
     /// Sends [`Restore`], and returns the container's current id.
-    pub(crate) async fn restore(&self, key: &ContainerKey) -> Option<String> {
+    pub(crate) async fn restore(&self, key: &ContainerKey) -> Option<ContainerIdBuf> {
         let container = self.ask(Restore::with(key)).await.ok()??;
         Some(container.id().to_owned())
     }

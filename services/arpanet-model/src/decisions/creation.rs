@@ -18,7 +18,7 @@ use super::survey::Predecessor;
 use super::survey::Survey;
 use super::ties::Ties;
 use super::{ownership, workloads};
-use crate::docker::{ContainerKey, Settings, Volume, is_anonymous};
+use crate::docker::{ContainerIdBuf, ContainerKey, Settings, Volume, is_anonymous};
 use crate::error::Result;
 use crate::model::CopiedFiles;
 use crate::model::VolumeLocation;
@@ -41,7 +41,7 @@ pub struct Plan {
     /// and the next list of its project could lack it.
     pub is_announced: bool,
     /// The id of its predecessor, if that is lost and has no data. The client can remove it.
-    pub lost_predecessor: Option<String>,
+    pub lost_predecessor: Option<ContainerIdBuf>,
     pub warnings: Vec<String>,
 }
 
@@ -205,7 +205,7 @@ fn describe_hosts(
 }
 
 /// Fails if the predecessor has a duplicate, or is lost with its data. Returns the id of another lost one.
-fn check_predecessor(survey: &Survey) -> Result<Option<String>> {
+fn check_predecessor(survey: &Survey) -> Result<Option<ContainerIdBuf>> {
     if let Some((node, old)) = survey.live_predecessor() {
         duplicates::check_unique(&survey.applications, &survey.nodes, node, old.name())?;
     }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::fit::{Demands, Host};
 use super::placement::Candidate;
+use crate::docker::{ContainerId, ContainerIdBuf};
 use crate::error::{Error, Result};
 use crate::model::Disk;
 
@@ -18,7 +19,7 @@ const JOB_OBSTACLE: &str = "it has neither a restart policy, nor ports, nor othe
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MoveCandidate {
-    pub id: String,
+    pub id: ContainerIdBuf,
     pub name: String,
     /// See [`ServiceId::group`](crate::model::ServiceId::group).
     pub group: String,
@@ -45,7 +46,7 @@ pub struct MoveCandidate {
     /// Whether a hook has changed it after its start. Its successor lacks the result.
     pub has_hook: bool,
     /// The id of its [owner](super::portability::PortabilityFacts::owner).
-    pub owner: Option<String>,
+    pub owner: Option<ContainerIdBuf>,
     /// Whether it [serves its own host](crate::model::Workload::serves_own_host). A drain skips it silently.
     #[serde(rename = "is_global")]
     pub serves_own_host: bool,
@@ -114,7 +115,7 @@ pub struct Planner<'a> {
     /// The host that has last got volumes of each project. A later container can need several of them.
     projects: BTreeMap<&'a str, usize>,
     /// The ids of the containers that have a plan.
-    planned: BTreeSet<&'a str>,
+    planned: BTreeSet<&'a ContainerId>,
     pub moves: Vec<Move<'a>>,
 }
 
@@ -240,8 +241,7 @@ impl<'a> Planner<'a> {
         let starts_first = first.can_overlap
             && first.starts_first.unwrap_or(self.has_replicas(first))
             && !party[1..].iter().any(stops_first);
-        self.planned
-            .extend(party.iter().map(|member| member.id.as_str()));
+        self.planned.extend(party.iter().map(|member| &*member.id));
         if let Ok(to) = to {
             self.rooms[to] -= bytes;
             if first.has_volumes && !first.project.is_empty() {

@@ -11,7 +11,7 @@ use arpanet_core::{NodeAddr, label};
 
 use super::request::ContainerRequest;
 use super::survey::Survey;
-use crate::docker::{ContainerKey, ContainerKeyBuf, Labels, labels};
+use crate::docker::{ContainerId, ContainerKey, ContainerKeyBuf, Labels, labels};
 use crate::model::Link;
 use crate::model::Nodes;
 use crate::model::{AnyContainer, DataKind, Removals};
@@ -81,7 +81,7 @@ impl PlacedContainer {
     pub fn all<L: Link>(
         nodes: &Nodes<L>,
         removals: &Removals,
-        is_replaced: impl Fn(&str) -> bool,
+        is_replaced: impl Fn(&ContainerId) -> bool,
     ) -> Vec<Self> {
         let mut all = Vec::new();
         for node in nodes.iter() {

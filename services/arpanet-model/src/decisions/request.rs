@@ -6,7 +6,7 @@ use arpanet_core::label;
 
 use super::placement::Constraint;
 use super::ports::RequestedPorts;
-use crate::docker::{ContainerKeyBuf, Parameters};
+use crate::docker::{ContainerId, ContainerKeyBuf, Parameters};
 use crate::docker::{Labels, Mount, Settings, labels};
 use crate::error::Result;
 use crate::model::Caller;
@@ -107,7 +107,7 @@ impl ContainerRequest {
     }
 
     /// Whether the container with this id is its predecessor.
-    pub fn replaces(&self, id: &str) -> bool {
+    pub fn replaces(&self, id: &ContainerId) -> bool {
         (self.predecessor.as_ref()).is_some_and(|start| id.starts_with(start))
     }
 

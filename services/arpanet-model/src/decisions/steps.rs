@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::docker::ContainerKey;
+use crate::docker::{ContainerIdBuf, ContainerKey};
 use crate::error::Result;
 use crate::model::Workload;
 use crate::model::{Generation, Member, Order, Place};
@@ -31,7 +31,7 @@ pub struct Situation<'a> {
     /// The key of the successor whose start a client has requested. Other successors start only if they are [complete](Member::is_complete).
     pub requested: Option<&'a ContainerKey>,
     /// The ids of the launched containers, with the reason if they have not become ready.
-    pub verdicts: &'a BTreeMap<String, Result<(), String>>,
+    pub verdicts: &'a BTreeMap<ContainerIdBuf, Result<(), String>>,
 }
 
 /// The containers that belong to one name, in ascending order of their generations.

@@ -7,7 +7,7 @@ use arpanet_core::{NodeAddr, label};
 
 use super::fit::{Demands, Host};
 use super::survey::Survey;
-use crate::docker::{ContainerKey, is_anonymous, labels};
+use crate::docker::{ContainerIdBuf, ContainerKey, is_anonymous, labels};
 use crate::error::{Error, Result};
 use crate::model::Link;
 use crate::model::Workload;
@@ -106,7 +106,7 @@ pub enum Need {
     Creation,
     Update,
     /// Its copy with this id is current, and does not run.
-    Start(String),
+    Start(ContainerIdBuf),
     /// It does not fit, or has the original.
     Removal,
     /// It fits, but cannot get a current copy. The reason is the end of a sentence about the node.

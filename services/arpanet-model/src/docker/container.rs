@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
-use super::{Endpoints, Json, Labels, Mount, Settings, labels};
+use super::{ContainerId, Endpoints, Json, Labels, Mount, Settings, labels};
 
 /// The fields of an endpoint that a client can request. The engine sets the others.
 const REQUESTED_ENDPOINT_FIELDS: [&str; 4] = ["IPAMConfig", "Links", "DriverOpts", "GwPriority"];
@@ -57,8 +57,8 @@ impl Container {
         &self.json["State"][field]
     }
 
-    pub fn id(&self) -> &str {
-        self.json["Id"].text()
+    pub fn id(&self) -> &ContainerId {
+        ContainerId::new(self.json["Id"].text())
     }
 
     /// Returns the name without its slash. A list also has the names of links, which contain another slash.

@@ -51,6 +51,9 @@ macro_rules! identifier {
         impl From<&$name> for $owned {
             fn from(other: &$name) -> Self { other.to_owned() }
         }
+        impl From<&$owned> for $owned {
+            fn from(other: &$owned) -> Self { other.clone() }
+        }
         impl PartialEq<$name> for $owned {
             fn eq(&self, other: &$name) -> bool { self.0 == other.0 }
         }
@@ -61,6 +64,29 @@ macro_rules! identifier {
             fn eq(&self, other: &$owned) -> bool { self.0 == other.0 }
         }
     };
+}
+
+/// Same as `identifier`, for a type that engines accept as a *reference*. A client's reference is a `str`, because it can also be the start of an id.
+macro_rules! reference {
+    ($(#[$doc:meta])* $name:ident, $owned:ident) => {
+        identifier!($(#[$doc])* $name, $owned);
+
+        impl Deref for $name {
+            type Target = str;
+            fn deref(&self) -> &str { &self.0 }
+        }
+        impl PartialEq<str> for $name {
+            fn eq(&self, other: &str) -> bool { self.0 == *other }
+        }
+        impl PartialEq<&str> for $owned {
+            fn eq(&self, other: &&str) -> bool { self.0 == *other }
+        }
+    };
+}
+
+reference! {
+    /// The whole id that an engine has given to a container.
+    ContainerId, ContainerIdBuf
 }
 
 identifier! {

@@ -6,7 +6,7 @@ use arpanet_core::replacement::Suffix;
 use super::Generation;
 use super::Workload;
 use super::{Caller, stable_hash};
-use crate::docker::{Container, ContainerKey, Labels, labels};
+use crate::docker::{Container, ContainerId, ContainerKey, Labels, labels};
 
 /// The service to which a container belongs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
@@ -140,10 +140,10 @@ impl Place {
 }
 
 /// Stands for the id of a predecessor in the [temporary name](temporary_name) of a replica's first container.
-pub const NO_PREDECESSOR: &str = "000000000000";
+pub const NO_PREDECESSOR: &ContainerId = ContainerId::new("000000000000");
 
 /// Returns the name under which a successor is created, while the container with this id still has the name of the replica.
-pub fn temporary_name(predecessor: &str, replica: &str) -> String {
+pub fn temporary_name(predecessor: &ContainerId, replica: &str) -> String {
     format!("{predecessor:.12}_{replica}")
 }
 
@@ -176,7 +176,7 @@ pub fn revision_of(all_labels: Labels<'_>) -> String {
 
 /// A container of an engine or of an inventory. Both have the same identity.
 pub trait AnyContainer {
-    fn id(&self) -> &str;
+    fn id(&self) -> &ContainerId;
     fn name(&self) -> &str;
     fn labels(&self) -> Labels<'_>;
     /// Whether it runs, is paused or restarts.
@@ -279,7 +279,7 @@ pub trait AnyContainer {
 }
 
 impl AnyContainer for Container {
-    fn id(&self) -> &str {
+    fn id(&self) -> &ContainerId {
         self.id()
     }
 

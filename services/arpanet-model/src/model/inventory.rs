@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::DesiredStates;
 use super::{Access, AnyContainer, Capability, ContainerSummary, DataKind, Transfer};
-use crate::docker::{ApiVersions, ContainerKey, ContainerKeyBuf};
+use crate::docker::{ApiVersions, ContainerIdBuf, ContainerKey, ContainerKeyBuf};
 
 /// The last known state of a node's engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct Inventory {
     pub info: Option<EngineInfo>,
     /// By their ids, the containers that an endpoint has created, that belong to a service, that have data and a cluster network,
     /// or that `arpanet2 run` has created with the restart policy `always`.
-    pub containers: BTreeMap<String, ContainerSummary>,
+    pub containers: BTreeMap<ContainerIdBuf, ContainerSummary>,
     /// All named volumes.
     pub volumes: BTreeMap<String, VolumeSummary>,
     /// Containers of other nodes that clients of this one have removed.
@@ -28,7 +28,7 @@ pub struct Inventory {
     /// Containers of other nodes that clients of this one have stopped while they were lost.
     pub stops: BTreeSet<Stop>,
     /// Why this node could not take over containers, as the start of each error by the container's id.
-    pub failed_takeovers: BTreeMap<String, String>,
+    pub failed_takeovers: BTreeMap<ContainerIdBuf, String>,
     /// The removals that this node's engine keeps refusing, by their objects.
     pub stuck_removals: BTreeMap<String, StuckRemoval>,
     pub paths: BTreeMap<String, UsedPath>,

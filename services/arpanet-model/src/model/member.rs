@@ -9,7 +9,7 @@ use serde_json::json;
 use super::Caller;
 use super::Workload;
 use super::{AnyContainer, ContainerSummary, Place, addresses};
-use crate::docker::{Container, ContainerKeyBuf, Json, Labels, Status, labels};
+use crate::docker::{Container, ContainerIdBuf, ContainerKeyBuf, Json, Labels, Status, labels};
 
 /// Why a container replaces another one, and how.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,7 +86,7 @@ impl Generation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     pub node: NodeAddr,
-    pub id: String,
+    pub id: ContainerIdBuf,
     /// See [`AnyContainer::key`].
     pub key: ContainerKeyBuf,
     pub name: String,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use arpanet_core::NodeAddr;
 
 use super::{Capability, ContainerSummary, EngineInfo, Inventory, VolumeSummary};
+use crate::docker::ContainerId;
 use crate::error::{Error, Result};
 
 /// The inventory of a node that has just come up can still be that from before.
@@ -203,7 +204,7 @@ impl<L: Link> Nodes<L> {
     }
 
     /// Returns the last known state of the container with this id, and its node.
-    pub fn container(&self, id: &str) -> Option<(&Node<L>, &ContainerSummary)> {
+    pub fn container(&self, id: &ContainerId) -> Option<(&Node<L>, &ContainerSummary)> {
         (self.iter()).find_map(|node| Some((node, node.inventory.as_ref()?.containers.get(id)?)))
     }
 

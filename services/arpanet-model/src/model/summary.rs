@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{AnyContainer, Condition, Data, DataKind, Place, ServiceId};
-use crate::docker::{Labels, labels};
+use crate::docker::{ContainerId, ContainerIdBuf, Labels, labels};
 
 /// A container of an [inventory](super::Inventory).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerSummary {
-    pub id: String,
+    pub id: ContainerIdBuf,
     pub name: String,
     pub image: String,
     /// Seconds since 1970.
@@ -73,7 +73,7 @@ pub struct Protection {
 }
 
 impl AnyContainer for ContainerSummary {
-    fn id(&self) -> &str {
+    fn id(&self) -> &ContainerId {
         &self.id
     }
 

@@ -17,7 +17,7 @@ use hyper::Method;
 pub(crate) use self::client::Client;
 use super::DockerApi;
 use crate::decisions::request::ContainerRequest;
-use crate::docker::{Container, Json, labels};
+use crate::docker::{Container, ContainerId, Json, labels};
 use crate::error::Result;
 use crate::files::uploads;
 use crate::model::{
@@ -107,7 +107,10 @@ pub(super) async fn take_known_step(
         let mut all = nodes.containers().filter(|known| known.name == reference);
         nodes.container(&all.next().filter(|_| all.next().is_none())?.id)
     };
-    let Some((node, known)) = nodes.container(reference).or_else(by_name) else {
+    let Some((node, known)) = nodes
+        .container(ContainerId::new(reference))
+        .or_else(by_name)
+    else {
         return false;
     };
     let is_moving = |moving: &Transfer| moving.has_container(known.key());
@@ -159,7 +162,7 @@ pub(super) async fn enlist(engine: &Engine, container: &Container, name: &str) -
 
 /// Whether no engine has the container with this id, although it has a successor. Compose would give up if its removal failed.
 pub(super) async fn is_missing_predecessor(nodes: &Nodes, id: &str) -> bool {
-    let prefix = temporary_name(id, "");
+    let prefix = temporary_name(ContainerId::new(id), "");
     let mut containers = nodes.containers();
     if !labels::is_container_id(id) || !containers.any(|known| known.name.starts_with(&prefix)) {
         return false;

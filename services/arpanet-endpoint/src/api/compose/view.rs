@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use arpanet_core::replacement::Suffix;
 use serde_json::{Value, json};
 
-use crate::docker::{Container, Json, Status, labels};
+use crate::docker::{Container, ContainerIdBuf, Json, Status, labels};
 use crate::model::{AnyContainer, Place};
 use crate::transport::{Filters, Nodes};
 
@@ -79,7 +79,7 @@ impl Viewer {
 }
 
 /// Returns the ids of the containers that Compose regards as removed, because it has created their successors.
-pub(crate) fn replaced_containers(nodes: &Nodes) -> BTreeSet<String> {
+pub(crate) fn replaced_containers(nodes: &Nodes) -> BTreeSet<ContainerIdBuf> {
     let successors = nodes
         .containers()
         .filter(|known| known.place() == Place::Next);

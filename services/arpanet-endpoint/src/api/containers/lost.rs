@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::original;
 use crate::api::Client;
 use crate::api::{DockerApi, compose};
-use crate::docker::{Container, Json, labels};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, Json, labels};
 use crate::error::{Error, Result};
 use crate::inventory::LostContainer;
 use crate::model::{AnyContainer, ContainerSummary, Defect, Removal, Vanished};
@@ -24,16 +24,16 @@ const STOP_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The lost containers that clients of this endpoint have stopped or replaced. This only permits their removal, which Compose requests next.
 #[derive(Debug, Default)]
-pub(crate) struct StoppedContainers(Mutex<BTreeMap<String, Instant>>);
+pub(crate) struct StoppedContainers(Mutex<BTreeMap<ContainerIdBuf, Instant>>);
 
 impl StoppedContainers {
-    pub(crate) fn insert(&self, id: &str) {
+    pub(crate) fn insert(&self, id: &ContainerId) {
         let mut stopped = self.0.lock();
         stopped.retain(|_, time| time.elapsed() < STOP_LIFETIME);
         stopped.insert(id.to_owned(), Instant::now());
     }
 
-    pub(super) fn remove(&self, id: &str) {
+    pub(super) fn remove(&self, id: &ContainerId) {
         self.0.lock().remove(id);
     }
 

@@ -136,13 +136,13 @@ async fn call(
             Err(error) if error.is_not_found() => {
                 let id = inventories.substitute(&reference, is_reading).await;
                 // A container knows only its recent ids.
-                let Some(id) = id.filter(|id| *id != reference) else {
+                let Some(id) = id.filter(|id| id.0 != reference) else {
                     return (vanished::respond(inventories, &reference, action).await)
                         .unwrap_or(Err(error));
                 };
                 let path = format!("/containers/{id}/{action}");
                 request.path = path.trim_end_matches('/').to_owned();
-                reference = id;
+                reference = id.0;
                 continue;
             }
             found => found?,

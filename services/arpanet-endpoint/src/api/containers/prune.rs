@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::api::prune_filters::PruneFilters;
-use crate::docker::{Container, Json, add_report};
+use crate::docker::{Container, ContainerId, Json, add_report};
 use crate::error::Result;
 use crate::model::{AnyContainer, Place};
 use crate::transport::{Engine, Nodes, RemovalOptions, Request, Response, Selection, response};
@@ -38,7 +38,7 @@ async fn prune_on(engine: &Engine, list: &[Container], filters: &PruneFilters) -
 
 async fn prune_container(
     engine: &Engine,
-    id: &str,
+    id: &ContainerId,
     filters: &PruneFilters,
 ) -> Result<Option<Value>> {
     let inspection = Request::get(format!("/containers/{id}/json")).param("size", true);

@@ -12,7 +12,9 @@ use tokio::time::sleep;
 use crate::api::compose::view::{HEALTHY, Viewer, replaced_containers};
 use crate::api::containers::original;
 use crate::api::networks::{drivers, ids};
-use crate::docker::{Json, Labels, NETWORK_DRIVER, PENDING_SUFFIX, labels};
+use crate::docker::{
+    ContainerId, ContainerIdBuf, Json, Labels, NETWORK_DRIVER, PENDING_SUFFIX, labels,
+};
 use crate::transport::history::{now, time_of};
 use crate::transport::{Filters, Query, Site};
 
@@ -32,7 +34,7 @@ pub(super) struct EventView {
     pub(super) filters: Filters,
     /// The ids of the predecessors that Compose regards as already removed. Their events are
     /// hidden, because their end would abort an attached `up`.
-    replaced: BTreeSet<String>,
+    replaced: BTreeSet<ContainerIdBuf>,
     /// The id and the shown driver of each cluster network, by name. They are cached, because the
     /// cluster no longer has a network when an engine reports its removal.
     networks: Mutex<BTreeMap<String, (String, String)>>,
@@ -87,8 +89,10 @@ impl EventView {
         let attributes = &event["Actor"]["Attributes"];
         let name = attributes["name"].text().to_owned();
         let (replica, suffix) = Suffix::split(&name);
-        let is_replaced =
-            suffix == Some(Suffix::Old) && self.replaced.contains(event["Actor"]["ID"].text());
+        let is_replaced = suffix == Some(Suffix::Old)
+            && self
+                .replaced
+                .contains(ContainerId::new(event["Actor"]["ID"].text()));
         let is_aside = Labels(attributes).mark_aside(&name);
         if is_replaced || Labels(attributes).mark_keeper(&name) || (is_aside && action != "destroy")
         {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::standby::{HasRecipe, StoreRecipe};
 use super::{failover, survey};
 use crate::decisions::fit::{self, Demands};
-use crate::docker::{Container, Mount, labels};
+use crate::docker::{Container, ContainerIdBuf, Mount, labels};
 use crate::error::{Error, Result};
 use crate::files::FileBundle;
 use crate::model::{AnyContainer, Capability, ContainerSummary, EngineInfo, Protection, policy};
@@ -78,9 +78,9 @@ pub(crate) struct Deputies {
     triggers: CheckTriggers,
     surroundings: Arc<Surroundings>,
     /// When the surroundings were read, and the ids of this node's containers at that time.
-    surveyed: Option<(Instant, BTreeSet<String>)>,
+    surveyed: Option<(Instant, BTreeSet<ContainerIdBuf>)>,
     /// By the ids of the containers for which failover is requested.
-    checks: BTreeMap<String, Check>,
+    checks: BTreeMap<ContainerIdBuf, Check>,
 }
 
 impl Duty for Deputies {

@@ -8,6 +8,7 @@ use arpanet_core::NodeAddr;
 use tokio::time::Instant;
 
 use super::standby::DiscardRecipe;
+use crate::docker::ContainerIdBuf;
 use crate::error::{Error, Result};
 use crate::inventory::{Inventories, LostContainer};
 use crate::model::{
@@ -37,7 +38,7 @@ pub(crate) struct Failover {
     /// For each live node whose engine has stopped, when that was first and last seen.
     stopped_engines: BTreeMap<NodeAddr, (Instant, Instant)>,
     /// The time of the last attempt for each lost container, by its id.
-    attempts: BTreeMap<String, Instant>,
+    attempts: BTreeMap<ContainerIdBuf, Instant>,
     forwarding: Forwarding,
 }
 
@@ -121,7 +122,7 @@ impl Failover {
 /// Withdraws the failed takeovers of the containers that are no longer lost.
 async fn withdraw_failures(inventories: &Inventories) {
     let (nodes, own) = (inventories.site.nodes(), inventories.site.inventory());
-    let is_lost = |id: &String| {
+    let is_lost = |id: &ContainerIdBuf| {
         nodes.container(id).is_some_and(|(node, known)| {
             (node.engine.is_none() || node.is(|info| info.is_stopped))
                 && !inventories.removals().covers(known)

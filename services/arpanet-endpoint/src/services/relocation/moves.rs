@@ -13,7 +13,7 @@ use super::survey;
 use super::transfer::{BeginTransfer, Started};
 use crate::decisions::fit::Host;
 use crate::decisions::moves::{Move, MoveCandidate, Planner};
-use crate::docker::PENDING_SUFFIX;
+use crate::docker::{ContainerId, ContainerIdBuf, PENDING_SUFFIX};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Generation, Order, Place};
@@ -31,7 +31,7 @@ const HOOK_WARNING: &str = "loses the effects of its post_start hook";
 
 peer_requests! {
     /// Copies the images of a container without data to a `node`, and returns the request for its successor there.
-    POST "relocation/send" since MOVES: SendContainer(container: String, node: NodeAddr) -> Arrival;
+    POST "relocation/send" since MOVES: SendContainer(container: ContainerIdBuf, node: NodeAddr) -> Arrival;
 }
 
 type Events = mpsc::UnboundedSender<MoveEvent>;
@@ -247,7 +247,7 @@ impl Job {
     }
 
     /// Moves a container without data, with its sidecars.
-    async fn replace(&self, inventories: &Inventories, id: &str) -> Result<()> {
+    async fn replace(&self, inventories: &Inventories, id: &ContainerId) -> Result<()> {
         let [source, target] = &self.engines(&inventories.site)?;
         let service = source.inspect(id).await?.unit();
         let arrival = source.ask(SendContainer::with(id, target.node)).await?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::time::sleep;
 
+use crate::docker::{ContainerId, ContainerIdBuf};
 use crate::error::Result;
 use crate::inventory::{Inventories, Owner};
 use crate::keepers;
@@ -22,10 +23,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 peer_requests! {
     /// Returns whether the node has the recipe of a container with this [digest](store::digest), and its images.
-    POST "relocation/check" since MOVES: HasRecipe(container: String, digest: String) -> bool;
+    POST "relocation/check" since MOVES: HasRecipe(container: ContainerIdBuf, digest: String) -> bool;
     /// The body is an [`Arrival`]. It is stored unchanged, because a later release can add fields.
-    POST "relocation/store" since MOVES: StoreRecipe(container: String; arrival: Value) -> ();
-    POST "relocation/discard" since MOVES: DiscardRecipe(container: String) -> ();
+    POST "relocation/store" since MOVES: StoreRecipe(container: ContainerIdBuf; arrival: Value) -> ();
+    POST "relocation/discard" since MOVES: DiscardRecipe(container: ContainerIdBuf) -> ();
 }
 
 /// Handles [`HasRecipe`].
@@ -50,12 +51,12 @@ pub(crate) async fn store_recipe(inventories: &Inventories, request: StoreRecipe
 ///
 /// # Errors
 /// If a prune has just removed an image, or the engine does not respond. After other failures, the node is a deputy without a keeper.
-async fn keep(inventories: &Inventories, id: &str) -> Result<()> {
+async fn keep(inventories: &Inventories, id: &ContainerId) -> Result<()> {
     let Some(Arrival { recipe, .. }) = store::read(&inventories.site, Stored::Recipe, id).await?
     else {
         return Ok(());
     };
-    let owner = Owner::Recipe(id.to_owned());
+    let owner = Owner::Recipe(id.to_string());
     keepers::keep_networks(inventories, &owner, recipe.network_names()).await?;
     for image in recipe.images() {
         match keepers::keep(inventories, &owner, Some(image), []).await {
@@ -79,7 +80,9 @@ async fn find_unneeded(inventories: &Inventories) -> BTreeSet<Owner> {
     }
     let stored = BTreeSet::from_iter(store::list(site, Stored::Recipe, None).await);
     let is_needed = |id: &String| {
-        let known = nodes.container(id).filter(|_| stored.contains(id));
+        let known = nodes
+            .container(ContainerId::new(id))
+            .filter(|_| stored.contains(id));
         known.is_some_and(|(_, known)| known.is_running && !removals.covers(known))
     };
     owners.retain(|owner| !matches!(owner, Owner::Recipe(id) if is_needed(id)));
@@ -119,7 +122,7 @@ impl Duty for Standby {
     /// Version 0.1.3 has stored recipes without keepers, and their node can be down already.
     async fn prepare(&mut self, services: &Services) {
         for id in store::list(&services.site, Stored::Recipe, None).await {
-            while (keep(&services.inventories, &id).await)
+            while (keep(&services.inventories, ContainerId::new(&id)).await)
                 .is_err_and(|error| error.is_unavailable())
             {
                 sleep(CHECK_INTERVAL).await;

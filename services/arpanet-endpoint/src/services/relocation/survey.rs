@@ -11,6 +11,7 @@ use crate::decisions::fit::Host;
 use crate::decisions::moves::MoveCandidate;
 use crate::decisions::placed::PlacedContainer;
 use crate::decisions::placement::Candidate;
+use crate::docker::ContainerIdBuf;
 use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
 use crate::services::recipe::ListMoveCandidates;
@@ -107,7 +108,7 @@ pub(super) async fn select(
     inventories: &Inventories,
     hosts: &[Host],
     reference: &str,
-) -> Result<String> {
+) -> Result<ContainerIdBuf> {
     let found = match inventories.find(reference).await {
         Err(error) if error.is_not_found() => {
             return Err(error.with_hint("docker --context arpanet2 ps -a lists the containers"));

@@ -14,7 +14,7 @@ use super::members;
 use super::readiness;
 use super::retirement::Retire;
 use crate::decisions::steps::{Action, Situation};
-use crate::docker::{Container, ContainerKey};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKey};
 use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Defect, Generation, Member, Order, Place, ServiceId};
@@ -69,7 +69,7 @@ pub(crate) struct Driver<'a> {
     /// A successor that a client starts. Its own steps need only the inventories, which saves a list of each engine for each replica.
     inspected: Option<Member>,
     /// See [`Situation`].
-    verdicts: BTreeMap<String, Verdict>,
+    verdicts: BTreeMap<ContainerIdBuf, Verdict>,
     failure: Option<Failure>,
     pub(crate) observer: Option<Observer<'a>>,
 }
@@ -111,7 +111,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Gives a successor with a temporary name the suffix `next`.
-    pub(crate) async fn enlist(&self, engine: &Engine, id: &str) -> Result<Member> {
+    pub(crate) async fn enlist(&self, engine: &Engine, id: &ContainerId) -> Result<Member> {
         let attempt = || async {
             let restored = self.inventories.substitute(id, false).await;
             let inspected = engine.inspect(restored.as_deref().unwrap_or(id)).await?;
@@ -184,7 +184,7 @@ impl<'a> Driver<'a> {
     ///
     /// # Errors
     /// After a rollback, with the cause.
-    pub(crate) async fn take_over(mut self, engine: &Engine, id: &str) -> Result<()> {
+    pub(crate) async fn take_over(mut self, engine: &Engine, id: &ContainerId) -> Result<()> {
         self.listing.expected.insert(engine.node);
         let key = self.enlist(engine, id).await?.key;
         let members = self.run(Some(&key)).await?;

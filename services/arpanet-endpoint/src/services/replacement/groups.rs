@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::launch::Verdict;
 use super::{driver, members, readiness};
-use crate::docker::Container;
+use crate::docker::{Container, ContainerId};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Order, Place};
@@ -163,7 +163,12 @@ fn find_absent(
     None
 }
 
-async fn confirm(inventories: &Inventories, node: NodeAddr, id: &str, name: &str) -> Result<()> {
+async fn confirm(
+    inventories: &Inventories,
+    node: NodeAddr,
+    id: &ContainerId,
+    name: &str,
+) -> Result<()> {
     let nodes = inventories.site.nodes();
     let engine = nodes.live_engine(node)?;
     readiness::wait_until_ready(engine, id).await?.map_err(|cause| {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::readiness::Verify;
 use super::sidecars;
 use super::sockets::ListListeners;
+use crate::docker::ContainerIdBuf;
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::{Member, Order, Place};
@@ -26,7 +27,7 @@ peer_requests! {
 /// What the other containers of a service mean for the launch of one.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct LaunchPlan {
-    container: String,
+    container: ContainerIdBuf,
     /// The addresses by which clients can know its replica.
     former: Vec<AppAddr>,
     needs_start: bool,
@@ -37,7 +38,7 @@ pub(crate) struct LaunchPlan {
     #[serde(default)]
     is_arriving: bool,
     /// The node and the id of a container that runs the previous version.
-    earlier: Option<(NodeAddr, String)>,
+    earlier: Option<(NodeAddr, ContainerIdBuf)>,
 }
 
 impl LaunchPlan {

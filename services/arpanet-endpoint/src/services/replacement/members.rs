@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::retirement::Retire;
-use crate::docker::Status;
+use crate::docker::{ContainerId, ContainerIdBuf, Status};
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::{Capability, Member, Place, Removal};
@@ -22,7 +22,7 @@ pub(crate) struct Renamings {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Renaming {
-    container: String,
+    container: ContainerIdBuf,
     name: String,
     is_retired: bool,
 }
@@ -77,7 +77,7 @@ pub(crate) async fn apply_renamings(engine: &Engine, renamings: Renamings) -> Re
 }
 
 /// As in Compose, the anonymous volumes stay, because the successor can have them.
-pub(crate) async fn remove(engine: &Engine, id: &str) -> Result<()> {
+pub(crate) async fn remove(engine: &Engine, id: &ContainerId) -> Result<()> {
     let removed = engine.remove(id, RemovalOptions::FORCED).await;
     // The endpoint of a current release announces its own removals.
     if removed.unless(Fault::NotFound)?.is_none() || engine.capability < Capability::KEEPERS {

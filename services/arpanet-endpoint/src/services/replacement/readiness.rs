@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::sockets::Sockets;
-use crate::docker::{Container, Settings};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, Settings};
 use crate::error::Result;
 use crate::inventory::Inventories;
 use crate::model::{Defect, Member, policy};
@@ -38,13 +38,16 @@ peer_requests! {
     /// Waits until a started container is ready, and gives it the traffic of its `former` addresses, too.
     ///
     /// `listeners` are the ports of the previous version. The error in the reply is the end of a sentence about the container.
-    POST "replacement/verify" since MOVES: Verify(container: String, listeners: BTreeSet<u16>, former: Vec<AppAddr>) -> Result<(), String>;
+    POST "replacement/verify" since MOVES: Verify(container: ContainerIdBuf, listeners: BTreeSet<u16>, former: Vec<AppAddr>) -> Result<(), String>;
     /// Returns whether a container has passed its health check in a deploy. Its engine runs that check much later.
-    POST "replacement/ready" since MOVES: IsMarkedReady(container: String) -> bool;
+    POST "replacement/ready" since MOVES: IsMarkedReady(container: ContainerIdBuf) -> bool;
 }
 
 /// Sends [`Verify`] for a started container without a running predecessor. The inner error ends with the last lines of its log.
-pub(crate) async fn wait_until_ready(engine: &Engine, id: &str) -> Result<Result<(), String>> {
+pub(crate) async fn wait_until_ready(
+    engine: &Engine,
+    id: &ContainerId,
+) -> Result<Result<(), String>> {
     let former = Member::live(engine.node, &engine.inspect(id).await?).former_addresses;
     match engine.ask(Verify::with(id, [], former)).await? {
         Ok(()) => Ok(Ok(())),
@@ -56,7 +59,7 @@ pub(crate) async fn wait_until_ready(engine: &Engine, id: &str) -> Result<Result
 pub(crate) async fn start_and_wait(
     inventories: &Inventories,
     engine: &Engine,
-    id: &str,
+    id: &ContainerId,
 ) -> Result<Result<(), String>> {
     let inspected = engine.inspect(id).await?;
     let container = Inspected::new(inventories, engine, &inspected);
@@ -304,7 +307,7 @@ fn printable(output: &[u8]) -> String {
 }
 
 /// Returns the end of a container's log as an addition to a message. It is empty if the engine has none.
-pub(super) async fn last_lines(engine: &Engine, id: &str) -> String {
+pub(super) async fn last_lines(engine: &Engine, id: &ContainerId) -> String {
     let mut lines = Vec::new();
     if let Ok(mut output) = engine.logs(id, &LogOptions::all().tail(LOG_LINES)).await {
         while let Ok(Some(entry)) = output.next().await {

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::conversations::Conversations;
 use super::sockets::Sockets;
-use crate::docker::{Container, Status};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, Status};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Place};
@@ -31,13 +31,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 peer_requests! {
     /// Replies when a replaced container has stopped.
-    POST "replacement/retire" since MOVES: Retire(container: String) -> ();
+    POST "replacement/retire" since MOVES: Retire(container: ContainerIdBuf) -> ();
     /// Replies when the receiver has applied the new `name` of a container on a `node`.
     POST "replacement/handover" since MOVES: ConfirmHandover(node: NodeAddr, name: String) -> ();
 }
 
 /// Handles [`Retire`].
-pub(crate) async fn retire(inventories: &Inventories, id: &str) -> Result<()> {
+pub(crate) async fn retire(inventories: &Inventories, id: &ContainerId) -> Result<()> {
     let _lock = inventories
         .site
         .lock_locally(LocalLock::Retirement(id))
@@ -46,7 +46,7 @@ pub(crate) async fn retire(inventories: &Inventories, id: &str) -> Result<()> {
 }
 
 /// Retires a container in the background, unless that is under way.
-pub(super) fn begin(inventories: &Arc<Inventories>, id: &str) {
+pub(super) fn begin(inventories: &Arc<Inventories>, id: &ContainerId) {
     let site = &inventories.site;
     if let Ok(lock) = site.mutex(LocalLock::Retirement(id)).try_lock_owned() {
         let (shared, id) = (Arc::clone(inventories), id.to_owned());
@@ -54,7 +54,7 @@ pub(super) fn begin(inventories: &Arc<Inventories>, id: &str) {
     }
 }
 
-async fn drain_and_stop(inventories: &Inventories, id: &str) -> Result<()> {
+async fn drain_and_stop(inventories: &Inventories, id: &ContainerId) -> Result<()> {
     let site = &*inventories.site;
     let container = site.local.inspect(id).await?;
     if !container.is_running() && inventories.claims.has_spare(container.key()) {

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::driver::Driver;
 use super::launch::Verdict;
 use super::{members, readiness};
-use crate::docker::Container;
+use crate::docker::{Container, ContainerId, ContainerIdBuf};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, Member, Place, means};
@@ -25,13 +25,13 @@ use crate::transport::{Engine, Node, RETRY_INTERVAL, Selection};
 
 peer_requests! {
     /// Returns the running sidecars of a container of the receiver, as inspected.
-    GET "replacement/sidecars" since DESIRED_STATE: ListSidecars(container: String) -> Vec<Container>;
+    GET "replacement/sidecars" since DESIRED_STATE: ListSidecars(container: ContainerIdBuf) -> Vec<Container>;
     /// Creates the successor of a sidecar of the receiver under a temporary name, and returns its id.
-    POST "replacement/sidecars" since DESIRED_STATE: RenewSidecar(container: String; changes: Changes) -> String;
+    POST "replacement/sidecars" since DESIRED_STATE: RenewSidecar(container: ContainerIdBuf; changes: Changes) -> ContainerIdBuf;
 }
 
 /// Handles [`ListSidecars`].
-pub(crate) async fn list(services: &Services, owner: &str) -> Result<Vec<Container>> {
+pub(crate) async fn list(services: &Services, owner: &ContainerId) -> Result<Vec<Container>> {
     let (engine, mut sidecars) = (&services.site.local, Vec::new());
     let neighbours = recipe::neighbours(services).await?;
     let Some(owner) = neighbours.iter().find(|other| other.listed.id() == owner) else {
@@ -49,7 +49,7 @@ pub(crate) async fn list(services: &Services, owner: &str) -> Result<Vec<Contain
 pub(crate) async fn renew(
     services: Arc<Services>,
     RenewSidecar { container, changes }: RenewSidecar,
-) -> Result<String> {
+) -> Result<ContainerIdBuf> {
     let (site, earlier) = (
         &services.site,
         services.site.local.inspect(&container).await?,
@@ -69,7 +69,7 @@ pub(crate) async fn take_over(
     inventories: &Inventories,
     driver: Driver<'_>,
     engine: &Engine,
-    id: &str,
+    id: &ContainerId,
 ) -> Result<()> {
     let services = enlist(engine, id).await?;
     tokio::join!(
@@ -80,7 +80,7 @@ pub(crate) async fn take_over(
 }
 
 /// Gives the sidecars that were created with a successor the suffix `next`, and returns their services.
-pub(crate) async fn enlist(engine: &Engine, owner: &str) -> Result<BTreeSet<ServiceId>> {
+pub(crate) async fn enlist(engine: &Engine, owner: &ContainerId) -> Result<BTreeSet<ServiceId>> {
     let (owner, mut services) = (
         engine.inspect(owner).await.unwrap_or_default(),
         BTreeSet::new(),

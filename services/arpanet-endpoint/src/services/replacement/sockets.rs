@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use arpanet_core::addr::ROUTER_ADDRESS;
 
-use crate::docker::Container;
+use crate::docker::{Container, ContainerId, ContainerIdBuf};
 use crate::error::Result;
 use crate::transport::{Site, peer_requests};
 
@@ -15,7 +15,7 @@ const OPEN_STATES: [&str; 5] = ["01", "03", "04", "08", "09"];
 
 peer_requests! {
     /// Returns the ports at which a container accepts connections.
-    POST "replacement/listeners" since MOVES: ListListeners(container: String) -> BTreeSet<u16>;
+    POST "replacement/listeners" since MOVES: ListListeners(container: ContainerIdBuf) -> BTreeSet<u16>;
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -72,7 +72,7 @@ fn parse_address(text: &str) -> Option<(IpAddr, u16)> {
 }
 
 /// Handles [`ListListeners`].
-pub(crate) async fn listeners(site: &Site, id: &str) -> Result<BTreeSet<u16>> {
+pub(crate) async fn listeners(site: &Site, id: &ContainerId) -> Result<BTreeSet<u16>> {
     let sockets = Sockets::of(site, &site.local.inspect(id).await?).await;
     Ok(sockets.unwrap_or_default().listening)
 }

@@ -1,6 +1,7 @@
 //! Keeps the images of revisions. They need no name for that, so a user's tags behave as on one engine.
 
 use super::custody::image_keepers;
+use crate::docker::ContainerId;
 use crate::error::{Error, Result};
 use crate::images::local::{self, untag};
 use crate::images::{ClusterImage, resolve};
@@ -35,7 +36,7 @@ pub(super) async fn keep(
         .images
         .lock()
         .insert(revision.image_id.clone(), local_id.clone());
-    match is_current || has_container(services, &local_id, "") {
+    match is_current || has_container(services, &local_id, None) {
         true => Ok(()),
         false => {
             keepers::keep(
@@ -58,7 +59,7 @@ pub(super) async fn keep_replaced(services: &Services, known: &ContainerSummary)
         && let Some(local_id) = inventories
             .last_listed(&known.id)
             .map(|listed| listed.image_id().to_owned())
-        && !has_container(services, &local_id, &known.id)
+        && !has_container(services, &local_id, Some(&known.id))
         && let Err(error) = keepers::keep(
             inventories,
             &Owner::of_revision(&revision.image_id),
@@ -72,12 +73,12 @@ pub(super) async fn keep_replaced(services: &Services, known: &ContainerSummary)
 }
 
 /// Whether a container of this node runs or will run with an image, other than the one with the id `except`.
-fn has_container(services: &Services, local_id: &str, except: &str) -> bool {
+fn has_container(services: &Services, local_id: &str, except: Option<&ContainerId>) -> bool {
     let inventory = services.site.inventory();
     let serving = inventory
         .containers
         .values()
-        .filter(|known| (known.is_serving() || known.is_unstarted()) && known.id != except);
+        .filter(|known| (known.is_serving() || known.is_unstarted()) && Some(&*known.id) != except);
     serving
         .filter_map(|known| services.inventories.last_listed(&known.id))
         .any(|listed| listed.image_id() == local_id)

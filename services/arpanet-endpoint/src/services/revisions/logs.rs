@@ -9,6 +9,7 @@ use arpanet_core::deployment::{LogLine, PastVersion};
 use arpanet_core::runtime::LogOptions;
 use serde::{Deserialize, Serialize};
 
+use crate::docker::ContainerId;
 use crate::error::Result;
 use crate::model::split_temporary_of;
 use crate::model::{AnyContainer, ContainerSummary, DesiredStates, Place, ServiceId, stable_hash};
@@ -87,7 +88,7 @@ pub(super) async fn save(
     true
 }
 
-async fn read_end(site: &Site, id: &str, replica: &str) -> Result<Vec<LogLine>> {
+async fn read_end(site: &Site, id: &ContainerId, replica: &str) -> Result<Vec<LogLine>> {
     let (mut lines, mut bytes) = (VecDeque::new(), 0);
     let mut output = site
         .local

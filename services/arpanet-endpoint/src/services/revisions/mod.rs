@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 pub(crate) use self::template::Template;
 use super::Services;
+use crate::docker::ContainerId;
 use crate::model::{AnyContainer, ContainerSummary};
 
 /// Saves the log and the image of a container of this node, if another revision replaces it. A failure must not prevent its removal.
@@ -23,7 +24,7 @@ pub(crate) async fn before_removal(services: &Arc<Services>, reference: &str) {
 }
 
 /// Same as [`before_removal`], for a container that stays for some time. Its service is down, so this does not wait for a keeper.
-pub(super) async fn before_setting_aside(services: &Arc<Services>, id: &str) {
+pub(super) async fn before_setting_aside(services: &Arc<Services>, id: &ContainerId) {
     if let Some(known) = find_replaced(services, id).await {
         let shared = Arc::clone(services);
         services

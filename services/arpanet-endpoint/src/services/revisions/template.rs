@@ -56,7 +56,7 @@ impl Template {
             .labels()
             .get(labels::FORMER_IDS)
             .split(',')
-            .chain([inspected.id()]);
+            .chain([inspected.id().as_str()]);
         if ids.any(|id| id.get(..12) == Some(settings.host_name())) {
             settings.set_host_name("");
         }

@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 
 use super::replacement::ending::End;
 use crate::decisions::workloads::copies_on;
-use crate::docker::Container;
+use crate::docker::{Container, ContainerId, ContainerIdBuf};
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Removal};
@@ -18,14 +18,14 @@ use crate::transport::{ClusterLock, Engine, Lease, Node, RemovalOptions, Verb, p
 
 peer_requests! {
     /// Gives all nodes that respond a current, running copy of an original of the receiver.
-    POST "global/spread" since KEEPERS: Spread(container: String) -> Result<()>;
+    POST "global/spread" since KEEPERS: Spread(container: ContainerIdBuf) -> Result<()>;
 }
 
 /// Creates and updates the containers that are derived from one that has started.
 ///
 /// # Errors
 /// The first failure of a copy. The nodes that follow keep their version.
-pub(crate) async fn complete(engine: &Engine, id: &str) -> Result<()> {
+pub(crate) async fn complete(engine: &Engine, id: &ContainerId) -> Result<()> {
     engine.ask(Spread::with(id)).await?
 }
 
@@ -165,7 +165,7 @@ async fn end_all(
     try_join_all(Vec::from_iter(ends)).await.map(drop)
 }
 
-async fn end_one(engine: &Engine, id: &str, end: &End, with_volumes: bool) -> Result<()> {
+async fn end_one(engine: &Engine, id: &ContainerId, end: &End, with_volumes: bool) -> Result<()> {
     let apply = async {
         match end {
             End::Stop(parameters) => {

@@ -14,7 +14,7 @@ use super::{derived, end_all};
 use crate::decisions::fit::Demands;
 use crate::decisions::fit::Purpose;
 use crate::decisions::workloads::{Need, name_of_copy, needs};
-use crate::docker::{Container, Mount};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, Mount};
 use crate::error::{Error, Result};
 use crate::model::{
     AnyContainer, ContainerSummary, Generation, NO_PREDECESSOR, Order, Place, ServiceId,
@@ -42,7 +42,7 @@ const MAX_REASON_CHARACTERS: usize = 200;
 type Needs = BTreeMap<NodeAddr, Need>;
 
 /// Handles [`Spread`](super::Spread).
-pub(crate) async fn on_request(services: &Services, id: &str) -> Result<()> {
+pub(crate) async fn on_request(services: &Services, id: &ContainerId) -> Result<()> {
     Box::pin(run(services, id, true)).await
 }
 
@@ -73,7 +73,7 @@ async fn find_needs(
     Ok(all)
 }
 
-async fn run(services: &Services, id: &str, is_requested: bool) -> Result<()> {
+async fn run(services: &Services, id: &ContainerId, is_requested: bool) -> Result<()> {
     let (site, inventories) = (&services.site, &services.inventories);
     let family = site.local.inspect(id).await?.family();
     let _lease = site.lock(ClusterLock::Copies(family)).await?;
@@ -251,7 +251,7 @@ struct Watched {
 
 /// Gives copies to the nodes that join, return or begin to fit. While nothing changes, it sends no request.
 #[derive(Debug, Default)]
-pub(crate) struct Originals(BTreeMap<String, Watched>);
+pub(crate) struct Originals(BTreeMap<ContainerIdBuf, Watched>);
 
 impl Duty for Originals {
     async fn pass(&mut self, services: &Arc<Services>) -> Wake {

@@ -5,6 +5,7 @@ use arpanet_core::NodeAddr;
 use super::{MoveCandidate, Planner};
 use crate::decisions::fit::Host;
 use crate::decisions::placement::Candidate;
+use crate::docker::ContainerIdBuf;
 
 /// Nodes whose last one is new. The others have services with five replicas, of which every tenth cannot move.
 #[derive(Debug)]
@@ -23,7 +24,7 @@ impl ExampleCluster {
         for number in 0..containers {
             let service = number / 5;
             let mut movable = MoveCandidate {
-                id: format!("{number:064x}"),
+                id: ContainerIdBuf(format!("{number:064x}")),
                 group: format!("project/service-{service}"),
                 is_running: true,
                 can_overlap: true,

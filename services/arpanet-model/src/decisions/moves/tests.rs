@@ -7,7 +7,7 @@ fn hosts(layout: &[&str]) -> Vec<Host> {
             .chars()
             .enumerate()
             .map(|(number, group)| MoveCandidate {
-                id: format!("{index}-{number}"),
+                id: ContainerIdBuf(format!("{index}-{number}")),
                 group: group.to_ascii_lowercase().into(),
                 is_running: true,
                 can_overlap: true,

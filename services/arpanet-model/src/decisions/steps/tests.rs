@@ -7,7 +7,7 @@ fn member(replica: usize, generation: u64, place: Place) -> Member {
         node: "0.1".parse().unwrap(),
         key: ContainerKeyBuf(id.clone()),
         name: id.clone(),
-        id,
+        id: ContainerIdBuf(id),
         replica: replica.to_string(),
         place,
         generation: Generation {

@@ -11,7 +11,10 @@ use tokio::time::Instant;
 use crate::api::compose::Client;
 use crate::api::compose::runs::Runs;
 use crate::docker::labels::Dependency;
-use crate::docker::{Container, ContainerKey, ContainerKeyBuf, Labels, Settings, Status, labels};
+use crate::docker::{
+    Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf, Labels, Settings,
+    Status, labels,
+};
 use crate::error::Error;
 use crate::model::ContainerSummary;
 use crate::model::{AnyContainer, Defect, Generation, means, split_temporary};
@@ -28,7 +31,7 @@ const ABSENCE_TIME: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub(super) struct Part {
     pub(super) node: NodeAddr,
-    pub(super) id: String,
+    pub(super) id: ContainerIdBuf,
     pub(super) replica: String,
     pub(super) settings: Settings,
     /// `None` unless it is a sidecar.
@@ -37,7 +40,7 @@ pub(super) struct Part {
 
 #[derive(Debug, Clone)]
 pub(super) struct Owner {
-    pub(super) id: String,
+    pub(super) id: ContainerIdBuf,
     pub(super) replica: String,
     pub(super) service: String,
 }
@@ -46,7 +49,7 @@ impl Part {
     pub(super) fn new(
         nodes: &Nodes,
         node: NodeAddr,
-        id: &str,
+        id: &ContainerId,
         replica: &str,
         settings: Settings,
     ) -> Self {

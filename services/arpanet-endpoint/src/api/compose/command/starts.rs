@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::journal::{Created, Journal, Part, Progress};
 use super::{Command, Commands, POLL_INTERVAL};
 use crate::api::compose::Client;
-use crate::docker::{Container, labels};
+use crate::docker::{Container, ContainerId, labels};
 use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, Defect, Place};
@@ -127,7 +127,7 @@ impl Command {
     }
 
     /// Undoes the command if the container of a `pre_start` hook fails. Its client is busy until then.
-    fn follow_hook(self: &Arc<Self>, engine: &Engine, id: &str, failure: Option<Error>) {
+    fn follow_hook(self: &Arc<Self>, engine: &Engine, id: &ContainerId, failure: Option<Error>) {
         let (activity, engine, id) = (self.begin_activity(), engine.clone(), id.to_owned());
         self.inventories.site.spawn(async move {
             if failure.is_some() || engine.wait(&id).await.is_ok_and(|code| code != 0) {

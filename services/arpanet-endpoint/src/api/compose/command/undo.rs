@@ -15,7 +15,7 @@ use super::Command;
 use super::journal::Created;
 use super::journal::{Journal, Part, Stopped, is_broken};
 use crate::decisions::overlap::name_obstacle;
-use crate::docker::{Container, Status, labels};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, Status, labels};
 use crate::error::{Fault, Optional, Result};
 use crate::model::{AnyContainer, ContainerSummary, Place, addresses, temporary_name};
 use crate::model::{Caller, Capability, Generation, Order, Removal, RunState, ServiceId};
@@ -279,7 +279,7 @@ async fn postpone(command: &Command, engine: &Engine, new: &Container, old: &Par
             && command.journal.lock().is_interrupted);
     }
     // Its owner can have been postponed, and then has another id.
-    let is_owner = |other: &&Created| new.settings().owner() == Some(&other.part.id);
+    let is_owner = |other: &&Created| new.settings().owner() == Some(other.part.id.as_str());
     let owner = command
         .journal
         .lock()
@@ -352,7 +352,7 @@ async fn follow_owner(command: &Command, sidecar: &Part) -> Result<()> {
 }
 
 /// Creates a sidecar again if another container has the name of its owner, and returns its new id.
-async fn rejoin(command: &Command, sidecar: &Part) -> Result<Option<String>> {
+async fn rejoin(command: &Command, sidecar: &Part) -> Result<Option<ContainerIdBuf>> {
     let (Some(owner), nodes) = (&sidecar.owner, command.inventories.site.nodes()) else {
         return Ok(None);
     };
@@ -368,7 +368,12 @@ async fn rejoin(command: &Command, sidecar: &Part) -> Result<Option<String>> {
         .map(Some)
 }
 
-async fn start(command: &Command, engine: &Engine, id: &str, former: &[AppAddr]) -> Result<()> {
+async fn start(
+    command: &Command,
+    engine: &Engine,
+    id: &ContainerId,
+    former: &[AppAddr],
+) -> Result<()> {
     let mut inspected = engine.inspect(id).await?;
     // A rollback can have restarted the owner of a sidecar, which then has new namespaces.
     if let Some(owner) = inspected

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use arpanet_core::NodeAddr;
 use serde::{Deserialize, Serialize};
 
-use crate::docker::Volume;
+use crate::docker::{ContainerIdBuf, Volume};
 use crate::error::Result;
 use crate::inventory::{Inventories, StoredState};
 use crate::model::Disk;
@@ -29,7 +29,7 @@ peer_requests! {
     /// Returns the free space for volumes, and the sizes of these ones.
     POST "relocation/disk" since MOVES: MeasureDisk(volume: Vec<String>) -> Disk;
     /// Makes the source move the containers with these ids, which must be all users of their volumes. It reports [`Started`].
-    POST "relocation/transfer" since MOVES: BeginTransfer(node: NodeAddr, container: Vec<String>) -> Streamed;
+    POST "relocation/transfer" since MOVES: BeginTransfer(node: NodeAddr, container: Vec<ContainerIdBuf>) -> Streamed;
     /// Makes the target create the staging volumes, and keep them with the images and networks.
     POST "relocation/reserve" since KEEPERS: Reserve(; reservation: Reservation) -> ();
     /// Makes the target copy a volume of a `node` into a staging volume. It reports the digest, and ends when the sender disconnects.
@@ -41,7 +41,7 @@ peer_requests! {
 }
 
 /// The name of each successor that should run, with its id, or else why it has not started.
-pub(crate) type Started = Vec<(String, Result<String, String>)>;
+pub(crate) type Started = Vec<(String, Result<ContainerIdBuf, String>)>;
 
 /// Everything that the target creates.
 #[derive(Debug, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{BeginTransfer, Fetch, Install, MeasureDisk, Reservation, Reserve, Shipment, Started};
-use crate::docker::{Container, ContainerKey, labels};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKey, labels};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::Disk;
@@ -101,7 +101,7 @@ async fn persist<F: Future<Output = Result<T>>, T>(operation: impl Fn() -> F) ->
 }
 
 /// Accepts the failure of a request if a client of the engine has removed its container.
-async fn unless_removed(engine: &Engine, id: &str, result: Result<()>) -> Result<()> {
+async fn unless_removed(engine: &Engine, id: &ContainerId, result: Result<()>) -> Result<()> {
     match result {
         Err(_) if engine.lacks(id).await => Ok(()),
         result => result,
@@ -112,7 +112,7 @@ async fn unless_removed(engine: &Engine, id: &str, result: Result<()>) -> Result
 async fn pack(
     services: &Services,
     inspected: Container,
-    party: &[String],
+    party: &[ContainerIdBuf],
     target: &Engine,
 ) -> Result<Arrival> {
     let mut package = Package::for_transfer(services, inspected, party).await?;
@@ -122,7 +122,7 @@ async fn pack(
 
 impl Departure {
     /// Checks the target, and copies the images. This changes nothing else.
-    async fn prepare(services: &Services, ids: &[String], target: &Engine) -> Result<Self> {
+    async fn prepare(services: &Services, ids: &[ContainerIdBuf], target: &Engine) -> Result<Self> {
         let (site, mut all) = (&services.site, Vec::new());
         for id in ids {
             let inspected = site.local.inspect(id).await?;

@@ -9,7 +9,7 @@ use arpanet_util::file::replace_file_durably;
 use tokio::time::Instant;
 
 use super::{Fetch, Install, Reservation, Shipment, Started};
-use crate::docker::{ContainerKey, Status};
+use crate::docker::{ContainerIdBuf, ContainerKey, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::{Inventories, Owner, StoredState};
 use crate::keepers;
@@ -142,19 +142,19 @@ async fn accept(services: &Services, shipment: Shipment) -> Result<()> {
         let mounted = Vec::from_iter(recipe.volumes.iter().map(|mount| mount.source.as_str()));
         keepers::keep(inventories, &owner(&transfer), Some(&recipe.image), mounted).await?;
     }
-    let (mut empty_volumes, mut ids) = (Vec::new(), Vec::<String>::new());
+    let (mut empty_volumes, mut ids) = (Vec::new(), Vec::<ContainerIdBuf>::new());
     for name in &transfer.volumes {
         if install_volume(site, name, &transfer.id).await? {
             empty_volumes.push(name.as_str());
         }
     }
     // The earlier id and the name of each container so far. Owners precede their sidecars.
-    let mut earlier = Vec::<(String, String)>::new();
+    let mut earlier = Vec::<(ContainerIdBuf, String)>::new();
     for ((mut arrival, should_run), [_, key]) in containers.into_iter().zip(&transfer.containers) {
         let Recipe {
             id, name, settings, ..
         } = &mut arrival.recipe;
-        let is_owner = |(id, name): &(String, String)| {
+        let is_owner = |(id, name): &(ContainerIdBuf, String)| {
             settings
                 .owner()
                 .is_some_and(|owner| id.starts_with(owner) || name == owner)

@@ -157,7 +157,7 @@ impl Follower {
         stream: OutputStream,
         text: String,
     ) {
-        let line = LogLine::new(known.replica().to_owned(), node.address, stream, text);
+        let line = LogLine::new(known.replica().to_string(), node.address, stream, text);
         let _ = self.lines.send(line).await;
     }
 }

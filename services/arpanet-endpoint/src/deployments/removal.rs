@@ -77,7 +77,7 @@ pub(super) async fn remove(
                 data.filter(|data| data.kind == DataKind::Volume)
                     .map(|data| data.name),
             );
-            report.removed.push(listed.name().to_owned());
+            report.removed.push(listed.name().to_string());
             removals.push(stop_and_remove(engine, listed, with_volumes));
         }
     }
@@ -92,7 +92,7 @@ pub(super) async fn remove(
             .settle_removed(&lost.node, &lost.summary)
             .await?;
         volumes.extend(named_volumes(&lost.summary));
-        report.pending.push(lost.summary.name.clone());
+        report.pending.push(lost.summary.name.to_string());
     }
     let vanished = inventories.vanished().into_iter();
     let vanished = BTreeSet::from_iter(
@@ -132,10 +132,10 @@ pub(super) async fn remove(
     }
     provisions::release_network(&services, project).await;
     let pending = copies.extract_if(.., |(node, _)| node.engine.is_none());
-    report.pending.extend(pending.map(|(_, copy)| copy.name));
+    report.pending.extend(pending.map(|(_, copy)| copy.name.0));
     report
         .removed
-        .extend(copies.into_iter().map(|(_, copy)| copy.name));
+        .extend(copies.into_iter().map(|(_, copy)| copy.name.0));
     report.removed.sort();
     Ok(report)
 }

@@ -210,7 +210,7 @@ async fn repair(services: &Arc<Services>, service: &ServiceId) -> Result<()> {
             start(services, known).await?;
         } else if work.surplus.contains(&known.id) && site.cluster.has_quorum() {
             tracing::warn!(
-                container = known.name,
+                container = known.name.as_str(),
                 "removes a replica that the desired state of its service lacks"
             );
             let _copies = workloads::before_end(
@@ -279,7 +279,7 @@ async fn start(services: &Services, known: &ContainerSummary) -> Result<()> {
             .await?;
         // The inventory has the result. The engine's error can contain secrets.
         tracing::warn!(
-            container = known.name,
+            container = known.name.as_str(),
             has_started = started.is_ok(),
             "no client of the cluster has stopped this replica"
         );

@@ -444,7 +444,7 @@ fn record_creation(applied: &mut Applied, plan: &Plan, differences: &Differences
         _ if differences
             .outdated
             .iter()
-            .all(|old| old.replica != replica) =>
+            .all(|old| old.replica.0 != replica) =>
         {
             ChangeKind::Create
         }
@@ -464,7 +464,7 @@ fn record_others(applied: &mut Applied, differences: &Differences<'_>) {
     let starts = stopped.map(|member| (member, ChangeKind::Start));
     for (member, kind) in starts.chain(removed.map(|member| (member, ChangeKind::Remove))) {
         applied.changes.push(PlannedChange::new(
-            member.replica.clone(),
+            member.replica.to_string(),
             kind,
             member.node,
         ));

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::decisions::request::ContainerRequest;
-use crate::docker::{Binding, Endpoints, PENDING_SUFFIX, Settings, labels};
+use crate::docker::{Binding, ContainerNameBuf, Endpoints, PENDING_SUFFIX, Settings, labels};
 use crate::files::uploads::Upload;
 use crate::model::{ServiceId, policy};
 use crate::services::revisions::Template;
@@ -159,7 +159,7 @@ impl ValidSpec {
             settings: self.replica(&self.revision(image_id)),
             version: None,
             uploads: self.uploads(),
-            source_name: String::new(),
+            source_name: ContainerNameBuf::default(),
             has_hook: false,
             // The number of replicas is no part of a revision.
             spec: Some(self.spec.clone().replicas(0)),

@@ -82,7 +82,7 @@ pub(super) fn volumes(inventories: &Inventories) -> Vec<VolumeStatus> {
             let users = node
                 .containers()
                 .filter(is_user)
-                .map(|known| known.name.clone());
+                .map(|known| known.name.to_string());
             let project = Labels(&volume.labels).get(labels::PROJECT).to_owned();
             let project = Some(project).filter(|name| !name.is_empty());
             if !transfers.hides_volume(node.address, name) {

@@ -10,7 +10,7 @@ use super::rollout::Rollout;
 use crate::decisions::ownership;
 use crate::decisions::replicas::Differences;
 use crate::decisions::request::ContainerRequest;
-use crate::docker::{Container, labels};
+use crate::docker::{Container, ContainerName, labels};
 use crate::model::{AnyContainer, Generation, Member, NO_PREDECESSOR, Order, temporary_name};
 use crate::services::creation::Created;
 use crate::services::ports;
@@ -54,7 +54,7 @@ impl Rollout {
     async fn request(
         &self,
         number: u32,
-        replica: &str,
+        replica: &ContainerName,
         predecessor: Option<&Member>,
     ) -> Result<NewReplica> {
         let (site, mut settings, mut sidecars) = (

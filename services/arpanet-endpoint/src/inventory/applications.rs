@@ -195,7 +195,7 @@ fn summarize(snapshot: &Snapshot) -> Applications {
         if !is_stopped {
             describe_provisions(&mut applications, node, container);
         }
-        let condition = match selection.hidden.contains(&(node, name.clone())) {
+        let condition = match selection.hidden.contains(&(node, name.to_string())) {
             true => Condition::new(ServingState::Hidden),
             false if is_stopped => Condition::new(ServingState::Stopped),
             false => condition_of(source, container, &forecast),
@@ -326,7 +326,7 @@ fn describe_provisions(
         let sum = applications.memory_limits.entry(node).or_default();
         *sum = sum.saturating_add(limit);
     }
-    let name = || container.name.clone();
+    let name = || container.name.to_string();
     match container.protection() {
         Some(Protection {
             obstacle: Some(reason),
@@ -357,7 +357,7 @@ fn describe_containers(entries: &[Entry<'_>]) -> Vec<ServiceContainer> {
             Place::Temporary | Place::Next => ServingState::Standby,
             Place::Old | Place::Failed => ServingState::Replaced,
         };
-        let (name, reason) = (container.name.clone(), condition.reason.clone());
+        let (name, reason) = (container.name.to_string(), condition.reason.clone());
         let mut described = ServiceContainer::new(entry.node, name, state, reason);
         described.cause = condition.cause;
         described
@@ -439,7 +439,7 @@ fn duplicate_names(entries: &[Entry<'_>]) -> Vec<Duplicate> {
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
     let is_visible = |entry: &&Entry<'_>| entry.condition.state != ServingState::Hidden;
     for entry in entries.iter().filter(is_visible) {
-        let name = &entry.container.name;
+        let name = &entry.container.name.0;
         by_name.entry(name).or_default().push(entry);
     }
     by_name.retain(|_, all| all.len() > 1 && all.iter().any(|entry| entry.container.is_placed()));
@@ -465,7 +465,7 @@ fn crowded_groups(entries: &[Entry<'_>]) -> Vec<CrowdedGroup> {
             by_place
                 .entry((group, *node))
                 .or_default()
-                .insert(container.name.clone());
+                .insert(container.name.to_string());
         }
     }
     let crowded = by_place.into_iter().filter(|(_, names)| names.len() > 1);

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::docker::{ContainerId, Json};
+use crate::docker::{ContainerId, ContainerName, ContainerNameBuf, Json};
 use crate::transport::history::recent;
 use crate::transport::{Engine, Request};
 
@@ -13,7 +13,7 @@ pub(crate) struct Destruction {
     /// has no event for the removal, as after its restart.
     pub(crate) is_by_command: bool,
     /// The container's last name, if there is an event.
-    pub(crate) name: Option<String>,
+    pub(crate) name: Option<ContainerNameBuf>,
 }
 
 /// Finds the cause of a container's removal. A removal by a command counts as a prune if a prune
@@ -36,7 +36,8 @@ async fn in_history(engine: &Engine, id: &ContainerId) -> Destruction {
     let events = recent(engine, ["destroy", "prune"]).await;
     let events = events.iter().filter(|event| event["Type"] == "container");
     let mut later = events.skip_while(|event| event["Actor"]["ID"] != id.as_str());
-    let name = |event: &Value| event["Actor"]["Attributes"]["name"].text().to_owned();
+    let name =
+        |event: &Value| ContainerName::new(event["Actor"]["Attributes"]["name"].text()).to_owned();
     let name = later.next().map(name);
     Destruction {
         is_by_command: name.is_some() && later.all(|event| event["Action"] != "prune"),

@@ -30,10 +30,8 @@ struct Runs {
 impl Crashes {
     /// Applies an event of a container. `is_stop` states that a command has caused it.
     pub(super) fn apply(&mut self, event: &Value, is_stop: bool) {
-        let (id, action) = (
-            ContainerId::new(event["Actor"]["ID"].text()),
-            event["Action"].text(),
-        );
+        let id = ContainerId::new(event["Actor"]["ID"].text());
+        let action = event["Action"].text();
         if action == "destroy" {
             self.0.remove(id);
             return;

@@ -47,7 +47,7 @@ pub(super) fn find(
     for ranked in ranked_containers {
         let container = ranked.container;
         let service = ServiceId::declared(container.labels()).map(|service| service.to_string());
-        let keys = service.into_iter().chain([container.name.clone()]);
+        let keys = service.into_iter().chain([container.name.to_string()]);
         let mut candidates = keys.clone().filter_map(|key| indexes.get(&key)).flatten();
         let found = candidates.find(|index| {
             let established = groups[**index][0];

@@ -40,7 +40,7 @@ impl LastSeen {
     /// Replaces the containers that a list has requested by those that it has returned.
     pub(super) fn update(
         &mut self,
-        was_requested: impl Fn(&ContainerIdBuf) -> bool,
+        was_requested: impl Fn(&ContainerId) -> bool,
         list: &[Container],
     ) {
         self.0.retain(|id, _| !was_requested(id));

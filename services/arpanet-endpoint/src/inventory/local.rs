@@ -14,8 +14,8 @@ use super::queue::Effect;
 use super::records::Records;
 use super::{Inventories, cause, vanished};
 use crate::docker::{
-    Container, ContainerId, ContainerIdBuf, Json, NETWORK_DRIVER, PENDING_SUFFIX, Status, Volume,
-    mounts,
+    Container, ContainerId, ContainerIdBuf, ContainerNameBuf, Json, NETWORK_DRIVER, PENDING_SUFFIX,
+    Status, Volume, mounts,
 };
 use crate::error::Result;
 use crate::model::Caller;
@@ -42,7 +42,7 @@ pub(super) struct Changes {
     pub(super) downtime: Option<Downtime>,
     pub(super) all_containers: bool,
     pub(super) container_ids: BTreeSet<ContainerIdBuf>,
-    pub(super) container_names: BTreeSet<String>,
+    pub(super) container_names: BTreeSet<ContainerNameBuf>,
     /// The containers that need a reading only if the inventory lacks the effect of their event.
     pub(super) effects: Vec<(ContainerIdBuf, Effect)>,
     /// The `container_ids` that are known to be gone.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use arpanet_core::NodeAddr;
 
 use super::Inventories;
-use crate::docker::{Container, ContainerId, ContainerIdBuf, labels};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerName, labels};
 use crate::error::{Error, Result};
 use crate::model;
 use crate::model::{AnyContainer, ContainerSummary, NO_PREDECESSOR, Place, split_temporary};
@@ -212,7 +212,7 @@ impl Inventories {
     }
 
     /// Fails with the message of an engine if a container has this name, also a lost one. The caller holds the lock of the name.
-    pub(crate) async fn check_name_is_free(&self, name: &str) -> Result<()> {
+    pub(crate) async fn check_name_is_free(&self, name: &ContainerName) -> Result<()> {
         if name.is_empty() {
             return Ok(());
         }

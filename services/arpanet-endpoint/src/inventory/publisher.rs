@@ -16,7 +16,9 @@ use super::local::{Changes, LocalInventory};
 use super::queue::{Queue, stop_command};
 use super::records::{self, Step};
 use super::{Inventories, StoredState};
-use crate::docker::{ApiVersion, ApiVersions, Container, ContainerId, Json, is_anonymous, labels};
+use crate::docker::{
+    ApiVersion, ApiVersions, Container, ContainerId, ContainerNameBuf, Json, is_anonymous, labels,
+};
 use crate::error::{Error, Result};
 use crate::images::{ImageCatalog, local};
 use crate::model::{Capability, Details, EngineInfo, Inventory};
@@ -144,7 +146,8 @@ async fn follow_health(inventories: &Inventories, queue: &Queue) {
     loop {
         match events.recv().await {
             Ok(ClusterEvent::Health { container, .. }) => {
-                queue.add(|changes| changes.container_names.extend([container.to_string()]));
+                let name = ContainerNameBuf(container.to_string());
+                queue.add(|changes| changes.container_names.extend([name]));
             }
             Ok(_) => {}
             Err(RecvError::Lagged(_)) => queue.add(|changes| changes.all_containers = true),

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 use super::local::Changes;
-use crate::docker::{ContainerId, ContainerIdBuf, is_stop_signal};
+use crate::docker::{ContainerId, ContainerIdBuf, ContainerName, ContainerNameBuf, is_stop_signal};
 use crate::docker::{Json, Labels};
 use crate::model::{ContainerSummary, Inventory, ServiceId};
 
@@ -17,7 +17,7 @@ use crate::model::{ContainerSummary, Inventory, ServiceId};
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     /// It was created with this name, or renamed.
-    Name(String),
+    Name(ContainerNameBuf),
     /// It has joined a network.
     Connection,
     /// A command has ended it.
@@ -62,7 +62,7 @@ impl Queue {
                 // A signal that ends the container causes `die`.
                 "kill" => {}
                 "create" | "rename" => {
-                    let name = attributes["name"].text().to_owned();
+                    let name = ContainerName::new(attributes["name"].text()).to_owned();
                     changes.effects.push((id.to_owned(), Effect::Name(name)));
                 }
                 "stop" | "die" if !has_exited => {

@@ -126,10 +126,8 @@ fn add_lists(
     items: impl IntoIterator<Item = (impl AsRef<str>, impl Serialize)>,
 ) {
     for (name, item) in items {
-        let (item, bucket) = (
-            json!(item).to_string(),
-            stable_hash(name.as_ref()) % BUCKETS,
-        );
+        let item = json!(item).to_string();
+        let bucket = stable_hash(name.as_ref()) % BUCKETS;
         for part in 0_u32.. {
             let list = records.entry(format!("{INVENTORY_PREFIX}{kind}/{bucket}/{part}"));
             let list = list.or_default();

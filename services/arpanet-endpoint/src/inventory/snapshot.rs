@@ -103,7 +103,7 @@ impl Snapshot {
             if self.removals.stops(container) {
                 selection
                     .hidden
-                    .insert((source.node, container.name.clone()));
+                    .insert((source.node, container.name.to_string()));
             }
         }
         selection.hidden
@@ -121,7 +121,7 @@ impl Snapshot {
                 if self.transfers.open.iter().any(is_arriving) {
                     continue;
                 } else if applies_removals && self.removals.covers(container) {
-                    selection.hidden.insert((node, container.name.clone()));
+                    selection.hidden.insert((node, container.name.to_string()));
                     continue;
                 }
                 if container.data.is_some() {
@@ -135,7 +135,8 @@ impl Snapshot {
             }
         }
         for mut group in duplicates::find(ranked_containers) {
-            let describe = |copy: &RankedContainer<'_>| (copy.node, copy.container.name.clone());
+            let describe =
+                |copy: &RankedContainer<'_>| (copy.node, copy.container.name.to_string());
             selection.hidden.extend(group[1..].iter().map(describe));
             group.retain(|copy| copy.rank != UNRANKED);
             if group.len() > 1 {

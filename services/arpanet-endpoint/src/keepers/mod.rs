@@ -206,7 +206,7 @@ async fn names_on(engine: &Engine) -> Result<Vec<String>> {
     let selection = Selection::Labels(&[labels::KEEPER.to_owned()]);
     let containers = engine.containers(selection).await?;
     let keepers = containers.iter().filter(|listed| listed.is_keeper());
-    Ok(keepers.map(|keeper| keeper.name().to_owned()).collect())
+    Ok(keepers.map(|keeper| keeper.name().to_string()).collect())
 }
 
 /// Removes a keeper with the image and the volumes that were created for it.

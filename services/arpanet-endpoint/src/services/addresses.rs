@@ -10,7 +10,7 @@ use arpanet_core::{AppAddr, NodeAddr};
 use tokio::time::{sleep, timeout};
 
 use super::Services;
-use crate::docker::{Container, Status};
+use crate::docker::{Container, ContainerName, Status};
 use crate::model::addresses::{merge, of_label};
 use crate::model::{AnyContainer, Member};
 use crate::transport::{Node, Site, Streamed, Tenure, peer_requests};
@@ -25,7 +25,7 @@ peer_requests! {
 }
 
 /// Returns the current addresses of a container, followed by its former ones.
-pub(super) fn claimed(site: &Site, node: NodeAddr, name: &str) -> Vec<AppAddr> {
+pub(super) fn claimed(site: &Site, node: NodeAddr, name: &ContainerName) -> Vec<AppAddr> {
     let claims = name.parse().map(|name| site.cluster.claims_of(node, &name));
     let claims = claims.unwrap_or_default();
     let former = claims.iter().flat_map(|claim| {

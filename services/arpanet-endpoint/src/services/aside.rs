@@ -14,9 +14,9 @@ use super::builder::stored_request;
 use super::revisions;
 use super::successor::Changes;
 use super::{Services, spares, successor};
-use crate::docker::Settings;
 use crate::docker::labels::{self, ASIDE_SUFFIX};
 use crate::docker::{Container, ContainerIdBuf};
+use crate::docker::{ContainerName, ContainerNameBuf, Settings};
 use crate::error::{Fault, Optional, Result};
 use crate::model::{AnyContainer, ServiceId, means, temporary_name};
 use crate::model::{Generation, Place, split_temporary_of};
@@ -30,9 +30,9 @@ const ORPHAN_TIME: Duration = Duration::from_secs(60);
 
 peer_requests! {
     /// Sets a container aside, in place of an earlier one of its `replica`. It keeps running if it does.
-    POST "aside/put" since KEEPERS: SetAside(container: ContainerIdBuf, replica: String) -> ();
+    POST "aside/put" since KEEPERS: SetAside(container: ContainerIdBuf, replica: ContainerNameBuf) -> ();
     /// Gives a container that is set aside the name of its `replica` again.
-    POST "aside/return" since KEEPERS: Reinstate(container: ContainerIdBuf, replica: String) -> ();
+    POST "aside/return" since KEEPERS: Reinstate(container: ContainerIdBuf, replica: ContainerNameBuf) -> ();
     /// Creates a sidecar again for another `owner`, and returns its new id.
     POST "aside/rejoin" since KEEPERS: Rejoin(container: ContainerIdBuf, owner: ContainerIdBuf) -> ContainerIdBuf;
     /// Turns a successor that has not started into one that stops first when a client starts it. Returns its new id.
@@ -71,7 +71,8 @@ impl Registry {
 pub(crate) async fn set_aside(services: Arc<Services>, request: SetAside) -> Result<()> {
     let (engine, inventories) = (&services.site.local, &services.inventories);
     let container = engine.inspect(&request.container).await?;
-    let (id, name) = (container.id(), format!("{}{ASIDE_SUFFIX}", request.replica));
+    let id = container.id();
+    let name = ContainerNameBuf(format!("{}{ASIDE_SUFFIX}", request.replica));
     if container.name() == name {
         return Ok(());
     }
@@ -163,7 +164,7 @@ pub(crate) async fn rejoin(
 pub(crate) async fn postpone(services: Arc<Services>, request: Postpone) -> Result<ContainerIdBuf> {
     let earlier = services.site.local.inspect(&request.container).await?;
     let replica = split_temporary_of(earlier.name(), earlier.labels())
-        .map_or(earlier.name(), |(_, replica)| replica);
+        .map_or(earlier.name().as_str(), |(_, replica)| replica);
     let changes = Changes {
         owner: Some(request.owner).filter(|id| !id.is_empty()),
         labels: [(labels::GENERATION.to_owned(), request.generation.to_label())].into(),
@@ -171,7 +172,7 @@ pub(crate) async fn postpone(services: Arc<Services>, request: Postpone) -> Resu
     replace(
         &services,
         &earlier,
-        &Suffix::Next.append(replica, earlier.key().as_str()),
+        &ContainerNameBuf(Suffix::Next.append(replica, earlier.key().as_str())),
         &changes,
     )
     .await
@@ -181,12 +182,13 @@ pub(crate) async fn postpone(services: Arc<Services>, request: Postpone) -> Resu
 async fn replace(
     services: &Services,
     earlier: &Container,
-    name: &str,
+    name: &ContainerName,
     changes: &Changes,
 ) -> Result<ContainerIdBuf> {
     let (site, engine, id) = (&services.site, &services.site.local, earlier.id());
     spares::give_up(&services.inventories, earlier.key()).await?;
-    let temporary = temporary_name(id, Place::of(name, earlier.labels(), false).0);
+    let (replica, _) = Place::of(name, earlier.labels(), false);
+    let temporary = temporary_name(id, ContainerName::new(replica));
     let new = successor::recreate(site, earlier, &temporary, changes).await?;
     if let Err(error) = engine.remove_in_engine(id, RemovalOptions::PLAIN).await {
         // A client has started it meanwhile.

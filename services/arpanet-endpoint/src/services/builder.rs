@@ -6,7 +6,8 @@ use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
 use crate::docker::{
-    ApiVersion, Container, ContainerIdBuf, ContainerKey, ContainerKeyBuf, Endpoints, Settings,
+    ApiVersion, Container, ContainerIdBuf, ContainerKey, ContainerKeyBuf, ContainerName, Endpoints,
+    Settings,
 };
 use crate::error::Result;
 use crate::files::uploads::{self, Upload};
@@ -74,7 +75,7 @@ pub(super) enum Purpose {
 #[derive(Debug)]
 pub(super) struct Blueprint<'a> {
     pub(super) purpose: Purpose,
-    pub(super) name: &'a str,
+    pub(super) name: &'a ContainerName,
     pub(super) parameters: &'a Parameters,
     pub(super) settings: &'a Settings,
     /// The id of its image on its node, if that is known.

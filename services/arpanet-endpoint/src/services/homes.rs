@@ -71,7 +71,7 @@ pub(super) fn ports_of(
             };
             let name = match labels.is_set(labels::PROJECT) {
                 true => labels.get(labels::PROJECT),
-                false => &container.name,
+                false => container.name.as_str(),
             };
             for port in ports.difference(&on_all_nodes).filter(|_| home == node) {
                 all.entry(name.to_owned())

@@ -14,7 +14,8 @@ use crate::decisions::moves::MoveCandidate;
 use crate::decisions::overlap::requested_order;
 use crate::decisions::portability::{Neighbour, PortabilityFacts};
 use crate::docker::{
-    ApiVersion, Container, ContainerIdBuf, Endpoints, Mount, Settings, Status, Volume, labels,
+    ApiVersion, Container, ContainerIdBuf, ContainerNameBuf, Endpoints, Mount, Settings, Status,
+    Volume, labels,
 };
 use crate::error::{Error, Fault, Optional, Result};
 use crate::files::FileBundle;
@@ -33,7 +34,7 @@ peer_requests! {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Recipe {
     pub(super) id: ContainerIdBuf,
-    pub(super) name: String,
+    pub(super) name: ContainerNameBuf,
     pub(super) settings: Settings,
     /// The version of Docker's API in which the settings were requested. `None` for those of an inspection.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -95,7 +95,7 @@ impl Duty for Restarts {
                 services.site.spawn(async move {
                     history.lock().paused_until = Some(Instant::now() + RETRY_INTERVAL);
                     if let Err(error) = restart_in_turn(&inventories, &known, &history).await {
-                        tracing::warn!(container = known.name, fault = ?error.fault, "could not restart an unhealthy container");
+                        tracing::warn!(container = known.name.as_str(), fault = ?error.fault, "could not restart an unhealthy container");
                     }
                 });
             }
@@ -129,7 +129,7 @@ async fn restart_in_turn(
     history.lock().note_restart();
     let restarts = history.lock().restarts;
     tracing::warn!(
-        container = known.name,
+        container = known.name.as_str(),
         restarts,
         "has restarted a container that stayed unhealthy"
     );

@@ -14,7 +14,7 @@ use super::reconciler::{Duty, Wake};
 use super::successor::Changes;
 use super::{Services, successor};
 use crate::docker::{
-    Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf, Status,
+    Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf, ContainerName, Status,
 };
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::{Inventories, Owner, cause};
@@ -188,7 +188,7 @@ async fn restore(inventories: &Inventories, spare: &Container) -> Result<Option<
             successor::recreate(
                 site,
                 spare,
-                &temporary_name(spare.id(), replica),
+                &temporary_name(spare.id(), ContainerName::new(replica)),
                 &Changes::default(),
             )
             .await?
@@ -196,7 +196,7 @@ async fn restore(inventories: &Inventories, spare: &Container) -> Result<Option<
         created => created?,
     };
     tracing::warn!(
-        container = name,
+        container = name.as_str(),
         "has created a container again that a prune had removed"
     );
     let restored = engine.inspect(&id).await?;

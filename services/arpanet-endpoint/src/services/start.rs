@@ -5,7 +5,7 @@ use arpanet_core::{AppAddr, NodeAddr};
 use super::addresses::TakeTurn;
 use super::workloads;
 use crate::decisions;
-use crate::docker::Container;
+use crate::docker::{Container, ContainerName};
 use crate::error::{Error, Result};
 use crate::files::copies;
 use crate::inventory::Inventories;
@@ -101,6 +101,6 @@ impl Inspected<'_> {
 }
 
 /// Fails if a container has a duplicate with other data.
-pub(crate) fn check_unique(site: &Site, node: NodeAddr, name: &str) -> Result<()> {
+pub(crate) fn check_unique(site: &Site, node: NodeAddr, name: &ContainerName) -> Result<()> {
     decisions::duplicates::check_unique(&site.cluster.applications(), &site.nodes(), node, name)
 }

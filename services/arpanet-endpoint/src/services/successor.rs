@@ -9,7 +9,7 @@ use super::builder::{Blueprint, Purpose};
 use super::recipe::{Arrival, Recipe};
 use super::{Services, homes};
 use crate::docker::{
-    Container, ContainerId, ContainerIdBuf, ContainerKeyBuf, Settings, is_anonymous,
+    Container, ContainerId, ContainerIdBuf, ContainerKeyBuf, ContainerName, Settings, is_anonymous,
     is_docker_socket, labels,
 };
 use crate::error::Result;
@@ -150,7 +150,7 @@ impl Successor<'_> {
             .for_each(|ports| ports.home = current(ports.home));
         Stamp {
             key: self.key.clone(),
-            replica: recipe.name.clone(),
+            replica: recipe.name.to_string(),
             node: node.to_string(),
             reason: format!("{node} {}", Workload::of(labels).reason_for_arrival(from)),
             group: labels.get(labels::GROUP).to_owned(),
@@ -177,7 +177,7 @@ pub(crate) struct Changes {
 pub(super) async fn recreate(
     site: &Site,
     spare: &Container,
-    name: &str,
+    name: &ContainerName,
     changes: &Changes,
 ) -> Result<ContainerIdBuf> {
     let (mut settings, mut original) = (spare.settings(), OriginalRequest::of(spare.labels()));

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::response::{self, read_body};
 use super::{Body, BodySender, Call, Engine, Site, Streamed, peer_requests};
-use crate::docker::{ContainerId, ContainerKey};
+use crate::docker::{ContainerId, ContainerKey, ContainerNameBuf};
 use crate::error::{Error, Result};
 use crate::model::{ServiceId, stable_hash};
 
@@ -62,7 +62,7 @@ pub(crate) enum ClusterLock {
     Project(String),
     /// A name that was found to be free stays free until its container exists.
     #[display("container {_0}")]
-    Container(String),
+    Container(ContainerNameBuf),
     #[display("volume {_0}")]
     Volume(String),
     #[display("network {_0}")]

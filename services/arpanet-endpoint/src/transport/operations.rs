@@ -11,7 +11,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::peer::Reply;
 use super::retry::{RACE_INTERVAL, RACE_TIME};
 use super::{Change, Engine, Request};
-use crate::docker::{Container, ContainerKey, Json, Settings, Status, Volume, labels};
+use crate::docker::{
+    Container, ContainerKey, ContainerName, Json, Settings, Status, Volume, labels,
+};
 use crate::docker::{ContainerIdBuf, Parameters};
 use crate::error::{Fault, Optional, Result};
 
@@ -191,7 +193,7 @@ impl Engine {
         self.json(action(container, Verb::Stop)).await.map(drop)
     }
 
-    pub(crate) async fn rename(&self, container: &str, name: &str) -> Result<()> {
+    pub(crate) async fn rename(&self, container: &str, name: &ContainerName) -> Result<()> {
         let request = action(container, "rename").param("name", name);
         self.apply(request).await
     }

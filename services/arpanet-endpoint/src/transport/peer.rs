@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::response::{self, check_status};
 use super::{Body, Engine, Parameters, Request, Response, Verb};
-use crate::docker::{ContainerIdBuf, ContainerKeyBuf};
+use crate::docker::{ContainerIdBuf, ContainerKeyBuf, ContainerNameBuf};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Capability, Generation, addresses};
 
@@ -193,6 +193,7 @@ macro_rules! text_parameters {
 text_parameters! {
     String: |text| text, |text| Some(text.to_owned());
     ContainerIdBuf: |id| id.0, |text| Some(ContainerIdBuf(text.to_owned()));
+    ContainerNameBuf: |name| name.0, |text| Some(ContainerNameBuf(text.to_owned()));
     ContainerKeyBuf: |key| key.0, |text| Some(ContainerKeyBuf(text.to_owned()));
     bool: |flag| flag.to_string(), |text| Some(text == "true");
     NodeAddr: |node| node.to_string(), |text| text.parse().ok();
@@ -222,11 +223,8 @@ impl Parameter for Vec<ContainerIdBuf> {
     }
 
     fn read(name: &str, request: &mut Request) -> Result<Self> {
-        Ok(request
-            .query
-            .all(name)
-            .map(|id| ContainerIdBuf(id.to_owned()))
-            .collect())
+        let ids = request.query.all(name).map(str::to_owned);
+        Ok(ids.map(ContainerIdBuf).collect())
     }
 }
 

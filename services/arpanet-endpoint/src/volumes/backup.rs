@@ -68,7 +68,7 @@ async fn running_users(engine: &Engine, name: &str, must_write: bool) -> Result<
             && mounts.any(|mount| mount.source == name && (mount.is_writable || !must_write))
     });
     let names = all.iter().map(Container::name);
-    Ok(names.map(str::to_owned).collect())
+    Ok(names.map(ToString::to_string).collect())
 }
 
 pub(crate) async fn export(inventories: &Inventories, name: &str) -> Result<VolumeExport> {

@@ -18,7 +18,9 @@ use super::survey::Predecessor;
 use super::survey::Survey;
 use super::ties::Ties;
 use super::{ownership, workloads};
-use crate::docker::{ContainerIdBuf, ContainerKey, Settings, Volume, is_anonymous};
+use crate::docker::{
+    ContainerIdBuf, ContainerKey, ContainerNameBuf, Settings, Volume, is_anonymous,
+};
 use crate::error::Result;
 use crate::model::CopiedFiles;
 use crate::model::VolumeLocation;
@@ -29,7 +31,7 @@ pub struct Plan {
     /// The new container, with its node.
     pub placed: PlacedContainer,
     /// It differs from the requested one for a further replica that starts during a deploy.
-    pub name: String,
+    pub name: ContainerNameBuf,
     pub settings: Settings,
     /// The files that its node must copy first.
     pub files: Option<CopiedFiles>,
@@ -158,7 +160,7 @@ pub fn plan(
     Ok(Plan {
         placed,
         name: match generation.is_some() && request.predecessor.is_none() {
-            true => Suffix::Next.append(&request.name, key.as_str()),
+            true => ContainerNameBuf(Suffix::Next.append(&request.name, key.as_str())),
             false => request.name.clone(),
         },
         settings,

@@ -3,6 +3,7 @@
 use arpanet_core::NodeAddr;
 use arpanet_core::application::{Applications, DuplicateKind};
 
+use crate::docker::ContainerName;
 use crate::error::{Error, Result};
 use crate::model::{Link, Nodes};
 
@@ -11,9 +12,9 @@ pub fn check_unique(
     applications: &Applications,
     nodes: &Nodes<impl Link>,
     node: NodeAddr,
-    name: &str,
+    name: &ContainerName,
 ) -> Result<()> {
-    let copy = (node, name.to_owned());
+    let copy = (node, name.to_string());
     let mut all =
         (applications.duplicates.iter()).filter(|found| found.kind == DuplicateKind::Data);
     let Some(duplicate) = all.find(|found| found.copies.contains(&copy)) else {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::fit::{Demands, Host};
 use super::placement::Candidate;
-use crate::docker::{ContainerId, ContainerIdBuf};
+use crate::docker::{ContainerId, ContainerIdBuf, ContainerNameBuf};
 use crate::error::{Error, Result};
 use crate::model::Disk;
 
@@ -20,7 +20,7 @@ const JOB_OBSTACLE: &str = "it has neither a restart policy, nor ports, nor othe
 #[serde(default)]
 pub struct MoveCandidate {
     pub id: ContainerIdBuf,
-    pub name: String,
+    pub name: ContainerNameBuf,
     /// See [`ServiceId::group`](crate::model::ServiceId::group).
     pub group: String,
     #[serde(flatten)]

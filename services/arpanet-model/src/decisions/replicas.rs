@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
+use crate::docker::ContainerNameBuf;
 use crate::model::NUMBER_MARK;
 use crate::model::{DesiredState, RunState};
 use crate::model::{Member, Place};
@@ -41,8 +42,8 @@ impl Differences<'_> {
 }
 
 impl Goal<'_> {
-    pub fn name(&self, number: u32) -> String {
-        self.name_pattern.replace(NUMBER_MARK, &number.to_string())
+    pub fn name(&self, number: u32) -> ContainerNameBuf {
+        ContainerNameBuf(self.name_pattern.replace(NUMBER_MARK, &number.to_string()))
     }
 
     fn is_met_by(&self, member: &Member) -> bool {

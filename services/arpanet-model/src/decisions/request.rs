@@ -6,7 +6,7 @@ use arpanet_core::label;
 
 use super::placement::Constraint;
 use super::ports::RequestedPorts;
-use crate::docker::{ContainerId, ContainerKeyBuf, Parameters};
+use crate::docker::{ContainerId, ContainerKeyBuf, ContainerNameBuf, Parameters};
 use crate::docker::{Labels, Mount, Settings, labels};
 use crate::error::Result;
 use crate::model::Caller;
@@ -16,7 +16,7 @@ use crate::model::{Dependencies, ServiceId, policy, split_temporary};
 #[derive(Debug)]
 pub struct ContainerRequest {
     /// Empty if the engine chooses it.
-    pub name: String,
+    pub name: ContainerNameBuf,
     pub settings: Settings,
     pub parameters: Parameters,
     /// The start of the id of the container that this one replaces. This one then has a [temporary name](crate::model::temporary_name).
@@ -45,7 +45,7 @@ impl ContainerRequest {
         let labels = settings.labels();
         policy::validate(labels)?;
         Ok(Self {
-            name: name.trim_start_matches('/').to_owned(),
+            name: ContainerNameBuf(name.trim_start_matches('/').to_owned()),
             predecessor: None,
             shown_image: None,
             caller: None,

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::docker::{ContainerIdBuf, ContainerKey};
+use crate::docker::{ContainerIdBuf, ContainerKey, ContainerName};
 use crate::error::Result;
 use crate::model::Workload;
 use crate::model::{Generation, Member, Order, Place};
@@ -164,7 +164,7 @@ impl<'a> Situation<'a> {
     }
 
     fn replicas(&self) -> Vec<Replica<'a>> {
-        let mut by_name = BTreeMap::<&str, Vec<&Member>>::new();
+        let mut by_name = BTreeMap::<&ContainerName, Vec<&Member>>::new();
         let members = self.members.iter();
         for member in members.filter(|member| member.place != Place::Temporary) {
             by_name.entry(&member.replica).or_default().push(member);

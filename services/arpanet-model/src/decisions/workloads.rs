@@ -7,7 +7,9 @@ use arpanet_core::{NodeAddr, label};
 
 use super::fit::{Demands, Host};
 use super::survey::Survey;
-use crate::docker::{ContainerIdBuf, ContainerKey, is_anonymous, labels};
+use crate::docker::{
+    ContainerIdBuf, ContainerKey, ContainerName, ContainerNameBuf, is_anonymous, labels,
+};
 use crate::error::{Error, Result};
 use crate::model::Link;
 use crate::model::Workload;
@@ -81,10 +83,10 @@ pub(super) fn suggest_label(survey: &Survey) -> Option<String> {
 }
 
 /// Returns the name of a new copy.
-pub fn name_of_copy<L: Link>(original: &str, node: &Node<L>) -> String {
-    Some(format!("{original}.{}", node.name))
-        .filter(|name| name.len() <= MAX_NAME_LENGTH)
-        .unwrap_or_else(|| format!("{original}.{}", node.address))
+pub fn name_of_copy<L: Link>(original: &ContainerName, node: &Node<L>) -> ContainerNameBuf {
+    let name =
+        Some(format!("{original}.{}", node.name)).filter(|name| name.len() <= MAX_NAME_LENGTH);
+    ContainerNameBuf(name.unwrap_or_else(|| format!("{original}.{}", node.address)))
 }
 
 /// Iterates over the copies of a [family](AnyContainer::family) on a node, also over those that are being replaced.

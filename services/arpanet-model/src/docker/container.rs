@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
-use super::{ContainerId, Endpoints, Json, Labels, Mount, Settings, labels};
+use super::{ContainerId, ContainerName, Endpoints, Json, Labels, Mount, Settings, labels};
 
 /// The fields of an endpoint that a client can request. The engine sets the others.
 const REQUESTED_ENDPOINT_FIELDS: [&str; 4] = ["IPAMConfig", "Links", "DriverOpts", "GwPriority"];
@@ -62,10 +62,10 @@ impl Container {
     }
 
     /// Returns the name without its slash. A list also has the names of links, which contain another slash.
-    pub fn name(&self) -> &str {
+    pub fn name(&self) -> &ContainerName {
         let names = self.json["Names"].texts().chain(self.json["Name"].as_str());
         let mut names = names.map(|name| name.trim_start_matches('/'));
-        names.find(|name| !name.contains('/')).unwrap_or_default()
+        ContainerName::new(names.find(|name| !name.contains('/')).unwrap_or_default())
     }
 
     pub fn labels(&self) -> Labels<'_> {

@@ -89,7 +89,29 @@ reference! {
     ContainerId, ContainerIdBuf
 }
 
+reference! {
+    /// The name of a container or a replica, without a slash. Engines accept more names than [`arpanet_core::ContainerName`] does.
+    ContainerName, ContainerNameBuf
+}
+
 identifier! {
     /// The [key](crate::model::AnyContainer::key) of a container. Engines do not accept it as a reference, so it does not dereference to `str`.
     ContainerKey, ContainerKeyBuf
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn prints_and_serializes_as_the_text() {
+        let id = ContainerId::new("0123456789abcdef");
+        let owned: ContainerIdBuf = serde_json::from_value(json!(id)).unwrap();
+        assert_eq!(json!(owned), "0123456789abcdef");
+        assert_eq!(format!("{id:.4} {owned:.4}"), "0123 0123");
+        assert_eq!(format!("{id:?}"), format!("{:?}", id.as_str()));
+        assert_eq!(format!("{owned:?}"), format!("{id:?}"));
+    }
 }

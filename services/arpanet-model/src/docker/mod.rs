@@ -12,7 +12,9 @@ mod version;
 mod volume;
 
 pub use self::container::{Container, Status};
-pub use self::ids::{ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf};
+pub use self::ids::{
+    ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf, ContainerName, ContainerNameBuf,
+};
 pub use self::json::{Json, add_report};
 pub use self::labels::Labels;
 pub use self::mounts::{Mount, is_anonymous, is_docker_socket};

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::inventory::is_default;
 use super::{AnyContainer, Caller, CallerKind, ContainerSummary, Place, ServiceId};
-use crate::docker::labels;
+use crate::docker::{ContainerNameBuf, labels};
 
 /// Replicas with higher numbers have no desired state, because that of a service must fit into one record.
 const MAX_NUMBER: u32 = 256;
@@ -199,8 +199,8 @@ impl DesiredState {
         Some(self.replicas.get(&number)?.1).filter(|state| *state != RunState::Removed)
     }
 
-    pub fn replica_name(&self, number: u32) -> String {
-        (self.versions.name_pattern).replace(NUMBER_MARK, &number.to_string())
+    pub fn replica_name(&self, number: u32) -> ContainerNameBuf {
+        ContainerNameBuf((self.versions.name_pattern).replace(NUMBER_MARK, &number.to_string()))
     }
 
     /// Returns the revisions of an existing service, with the current one first.

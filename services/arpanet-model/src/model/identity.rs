@@ -6,7 +6,9 @@ use arpanet_core::replacement::Suffix;
 use super::Generation;
 use super::Workload;
 use super::{Caller, stable_hash};
-use crate::docker::{Container, ContainerId, ContainerKey, Labels, labels};
+use crate::docker::{
+    Container, ContainerId, ContainerKey, ContainerName, ContainerNameBuf, Labels, labels,
+};
 
 /// The service to which a container belongs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
@@ -143,8 +145,8 @@ impl Place {
 pub const NO_PREDECESSOR: &ContainerId = ContainerId::new("000000000000");
 
 /// Returns the name under which a successor is created, while the container with this id still has the name of the replica.
-pub fn temporary_name(predecessor: &ContainerId, replica: &str) -> String {
-    format!("{predecessor:.12}_{replica}")
+pub fn temporary_name(predecessor: &ContainerId, replica: &ContainerName) -> ContainerNameBuf {
+    ContainerNameBuf(format!("{predecessor:.12}_{replica}"))
 }
 
 /// Returns the start of the predecessor's id and the name of the replica, if this is a [temporary name](temporary_name).
@@ -177,7 +179,7 @@ pub fn revision_of(all_labels: Labels<'_>) -> String {
 /// A container of an engine or of an inventory. Both have the same identity.
 pub trait AnyContainer {
     fn id(&self) -> &ContainerId;
-    fn name(&self) -> &str;
+    fn name(&self) -> &ContainerName;
     fn labels(&self) -> Labels<'_>;
     /// Whether it runs, is paused or restarts.
     fn is_running(&self) -> bool;
@@ -196,8 +198,8 @@ pub trait AnyContainer {
     }
 
     /// Returns its name without the marks of a replacement.
-    fn replica(&self) -> &str {
-        Place::of(self.name(), self.labels(), self.is_running()).0
+    fn replica(&self) -> &ContainerName {
+        ContainerName::new(Place::of(self.name(), self.labels(), self.is_running()).0)
     }
 
     fn place(&self) -> Place {
@@ -283,7 +285,7 @@ impl AnyContainer for Container {
         self.id()
     }
 
-    fn name(&self) -> &str {
+    fn name(&self) -> &ContainerName {
         self.name()
     }
 

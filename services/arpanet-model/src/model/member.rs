@@ -9,7 +9,9 @@ use serde_json::json;
 use super::Caller;
 use super::Workload;
 use super::{AnyContainer, ContainerSummary, Place, addresses};
-use crate::docker::{Container, ContainerIdBuf, ContainerKeyBuf, Json, Labels, Status, labels};
+use crate::docker::{
+    Container, ContainerIdBuf, ContainerKeyBuf, ContainerNameBuf, Json, Labels, Status, labels,
+};
 
 /// Why a container replaces another one, and how.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,9 +91,9 @@ pub struct Member {
     pub id: ContainerIdBuf,
     /// See [`AnyContainer::key`].
     pub key: ContainerKeyBuf,
-    pub name: String,
+    pub name: ContainerNameBuf,
     /// The name without a suffix.
-    pub replica: String,
+    pub replica: ContainerNameBuf,
     pub place: Place,
     pub generation: Generation,
     /// See [`AnyContainer::number`].
@@ -183,8 +185,9 @@ impl Member {
     }
 
     /// Returns its name in another place.
-    pub fn name_in(&self, place: Place) -> String {
-        let with_suffix = |suffix: Suffix| suffix.append(&self.replica, self.key.as_str());
+    pub fn name_in(&self, place: Place) -> ContainerNameBuf {
+        let with_suffix =
+            |suffix: Suffix| ContainerNameBuf(suffix.append(&self.replica, self.key.as_str()));
         (place.suffix()).map_or_else(|| self.replica.clone(), with_suffix)
     }
 }

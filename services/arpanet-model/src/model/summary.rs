@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{AnyContainer, Condition, Data, DataKind, Place, ServiceId};
-use crate::docker::{ContainerId, ContainerIdBuf, Labels, labels};
+use crate::docker::{ContainerId, ContainerIdBuf, ContainerName, ContainerNameBuf, Labels, labels};
 
 /// A container of an [inventory](super::Inventory).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerSummary {
     pub id: ContainerIdBuf,
-    pub name: String,
+    pub name: ContainerNameBuf,
     pub image: String,
     /// Seconds since 1970.
     pub created: i64,
@@ -77,7 +77,7 @@ impl AnyContainer for ContainerSummary {
         &self.id
     }
 
-    fn name(&self) -> &str {
+    fn name(&self) -> &ContainerName {
         &self.name
     }
 

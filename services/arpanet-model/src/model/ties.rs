@@ -136,7 +136,7 @@ impl Dependencies {
 /// Whether a name or an id is that of a container.
 pub fn means(reference: &str, container: &dyn AnyContainer) -> bool {
     (reference.len() >= 12 && container.id().starts_with(reference))
-        || reference == container.name()
+        || container.name() == reference
 }
 
 #[cfg(test)]

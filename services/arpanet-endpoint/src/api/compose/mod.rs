@@ -17,7 +17,7 @@ use hyper::Method;
 pub(crate) use self::client::Client;
 use super::DockerApi;
 use crate::decisions::request::ContainerRequest;
-use crate::docker::{Container, ContainerId, Json, labels};
+use crate::docker::{Container, ContainerId, ContainerName, Json, labels};
 use crate::error::Result;
 use crate::files::uploads;
 use crate::model::{
@@ -107,10 +107,8 @@ pub(super) async fn take_known_step(
         let mut all = nodes.containers().filter(|known| known.name == reference);
         nodes.container(&all.next().filter(|_| all.next().is_none())?.id)
     };
-    let Some((node, known)) = nodes
-        .container(ContainerId::new(reference))
-        .or_else(by_name)
-    else {
+    let by_id = nodes.container(ContainerId::new(reference));
+    let Some((node, known)) = by_id.or_else(by_name) else {
         return false;
     };
     let is_moving = |moving: &Transfer| moving.has_container(known.key());
@@ -148,7 +146,11 @@ pub(super) fn is_part_of_deploy(
 }
 
 /// Gives an inspected successor its suffix in place of the name that Compose requests. Returns false for other containers.
-pub(super) async fn enlist(engine: &Engine, container: &Container, name: &str) -> Result<bool> {
+pub(super) async fn enlist(
+    engine: &Engine,
+    container: &Container,
+    name: &ContainerName,
+) -> Result<bool> {
     match container.place() {
         _ if container.replica() != name => Ok(false),
         Place::Temporary => {
@@ -162,9 +164,9 @@ pub(super) async fn enlist(engine: &Engine, container: &Container, name: &str) -
 
 /// Whether no engine has the container with this id, although it has a successor. Compose would give up if its removal failed.
 pub(super) async fn is_missing_predecessor(nodes: &Nodes, id: &str) -> bool {
-    let prefix = temporary_name(ContainerId::new(id), "");
+    let prefix = temporary_name(ContainerId::new(id), ContainerName::new(""));
     let mut containers = nodes.containers();
-    if !labels::is_container_id(id) || !containers.any(|known| known.name.starts_with(&prefix)) {
+    if !labels::is_container_id(id) || !containers.any(|known| known.name.starts_with(&prefix.0)) {
         return false;
     }
     let checks = Vec::from_iter(nodes.engines().map(|engine| engine.lacks(id)));

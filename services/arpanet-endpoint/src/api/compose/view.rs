@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use arpanet_core::replacement::Suffix;
 use serde_json::{Value, json};
 
-use crate::docker::{Container, ContainerIdBuf, Json, Status, labels};
+use crate::docker::{Container, ContainerIdBuf, ContainerName, Json, Status, labels};
 use crate::model::{AnyContainer, Place};
 use crate::transport::{Filters, Nodes};
 
@@ -40,7 +40,7 @@ impl Viewer {
         if self == Self::Searcher || all.iter().all(|listed| listed.place() == Place::Current) {
             return;
         }
-        let mut replicas = BTreeMap::<&str, Vec<&Container>>::new();
+        let mut replicas = BTreeMap::<&ContainerName, Vec<&Container>>::new();
         for container in all.iter() {
             let replica = replicas.entry(container.replica()).or_default();
             replica.push(container);

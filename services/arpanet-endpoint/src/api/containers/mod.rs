@@ -20,8 +20,8 @@ use super::compose::command::starts;
 use super::images::containers::translate_inspected;
 use super::networks::ids;
 use super::{Client, DockerApi, compose};
-use crate::docker::is_stop_signal;
 use crate::docker::{Container, Json, Status};
+use crate::docker::{ContainerName, is_stop_signal};
 use crate::error::Result;
 use crate::files::{copies, uploads};
 use crate::inventory::{Found, Inventories};
@@ -310,7 +310,7 @@ async fn call_live(
             Ok(live.stop(&parameters).await?.into_response())
         }
         "rename" => {
-            let name = request.query.get("name").trim_start_matches('/');
+            let name = ContainerName::new(request.query.get("name").trim_start_matches('/'));
             let _step = api.commands.step(container.labels(), client).await?;
             if compose::enlist(engine, &container, name).await? {
                 return Ok(response::done());

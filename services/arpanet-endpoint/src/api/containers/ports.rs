@@ -58,7 +58,7 @@ impl<'a> PortDisplay<'a> {
             ports.extend((!ports.contains(&everywhere)).then_some(everywhere));
         }
         let name = container.name();
-        ports.retain(|(_, port)| !self.lost.contains(&(node, name.to_owned(), port.public())));
+        ports.retain(|(_, port)| !self.lost.contains(&(node, name.to_string(), port.public())));
         ports
     }
 

@@ -207,7 +207,7 @@ impl Subscription {
         container: &Container,
     ) {
         let (id, image) = (container.id(), container.image_name());
-        let (name, filters) = (container.name(), &self.view.filters);
+        let (name, filters) = (container.name().as_str(), &self.view.filters);
         let is_selected = filters.has_only(&["type", "event", "container", "image", "label"])
             && filters.allows("type", |kind| kind == "container")
             && filters.allows("event", |event| event == action)

@@ -89,10 +89,8 @@ impl EventView {
         let attributes = &event["Actor"]["Attributes"];
         let name = attributes["name"].text().to_owned();
         let (replica, suffix) = Suffix::split(&name);
-        let is_replaced = suffix == Some(Suffix::Old)
-            && self
-                .replaced
-                .contains(ContainerId::new(event["Actor"]["ID"].text()));
+        let actor = ContainerId::new(event["Actor"]["ID"].text());
+        let is_replaced = suffix == Some(Suffix::Old) && self.replaced.contains(actor);
         let is_aside = Labels(attributes).mark_aside(&name);
         if is_replaced || Labels(attributes).mark_keeper(&name) || (is_aside && action != "destroy")
         {

@@ -329,7 +329,7 @@ async fn find_deputies(
                 // The containerd store drops the image of a running container when a build takes its name. The deputy still has its copy.
                 Err(_) if was_deputy && !has_image => deputies.push(node),
                 Err(error) => {
-                    tracing::warn!(%error, container = known.name, node = name, "could not prepare a node for failover");
+                    tracing::warn!(%error, container = known.name.as_str(), node = name, "could not prepare a node for failover");
                     *is_lasting = false;
                     causes.push(format!("{name} could not get its image and settings"));
                 }

@@ -162,7 +162,7 @@ fn is_due(site: &Site, lost: &LostContainer, live: &BTreeSet<NodeAddr>, overdue:
 }
 
 async fn take_over_and_log(services: Arc<Services>, lost: LostContainer) {
-    let (container, node) = (&lost.summary.name, lost.node.address);
+    let (container, node) = (lost.summary.name.as_str(), lost.node.address);
     match take_over(&services, &lost.summary).await {
         Ok(true) => {
             tracing::info!(container, %node, "has taken over a container of a node that has failed")

@@ -184,7 +184,7 @@ fn describe(planned: &Move<'_>, movable: &MoveCandidate) -> MoveEvent {
         _ => clauses.push(format!("with {} MiB of volumes", mebibytes(planned.bytes))),
     }
     clauses.extend(movable.has_hook.then(|| format!("and {HOOK_WARNING}")));
-    let (name, from) = (movable.name.clone(), planned.from.name.clone());
+    let (name, from) = (movable.name.to_string(), planned.from.name.clone());
     MoveEvent::new(name, from, to, MoveState::Planned, Some(clauses.join(", ")))
 }
 

@@ -61,7 +61,7 @@ async fn keep(inventories: &Inventories, id: &ContainerId) -> Result<()> {
     for image in recipe.images() {
         match keepers::keep(inventories, &owner, Some(image), []).await {
             Err(error) if !error.is_not_found() && !error.is_unavailable() => {
-                tracing::warn!(%error, container = recipe.name, "could not protect an image for failover from a prune");
+                tracing::warn!(%error, container = recipe.name.as_str(), "could not protect an image for failover from a prune");
             }
             result => result?,
         }
@@ -80,9 +80,8 @@ async fn find_unneeded(inventories: &Inventories) -> BTreeSet<Owner> {
     }
     let stored = BTreeSet::from_iter(store::list(site, Stored::Recipe, None).await);
     let is_needed = |id: &String| {
-        let known = nodes
-            .container(ContainerId::new(id))
-            .filter(|_| stored.contains(id));
+        let known = nodes.container(ContainerId::new(id));
+        let known = known.filter(|_| stored.contains(id));
         known.is_some_and(|(_, known)| known.is_running && !removals.covers(known))
     };
     owners.retain(|owner| !matches!(owner, Owner::Recipe(id) if is_needed(id)));

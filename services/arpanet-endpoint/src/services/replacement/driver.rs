@@ -138,9 +138,7 @@ impl<'a> Driver<'a> {
         self.listing
             .expected
             .extend(successors.iter().map(|successor| successor.node));
-        let requested = successors
-            .first()
-            .map_or(ContainerKey::new(""), |first| &first.key);
+        let requested = (successors.first()).map_or(ContainerKey::new(""), |first| &first.key);
         let members = self.run(Some(requested)).await?;
         for successor in successors {
             match (&self.failure, find_current(&members, &successor.key)) {
@@ -266,7 +264,7 @@ impl<'a> Driver<'a> {
                 if since.elapsed() > RETRY_TIME {
                     return Err(error);
                 }
-                tracing::debug!(%error, container = member.name, ?action, "a step of a deploy has failed");
+                tracing::debug!(%error, container = member.name.as_str(), ?action, "a step of a deploy has failed");
                 sleep(RETRY_INTERVAL).await;
             }
         }
@@ -371,7 +369,7 @@ impl<'a> Driver<'a> {
             }
         };
         // The output of a container can have secrets.
-        tracing::warn!(service = %self.service, container = member.replica, "a new version has not become ready, and is rolled back");
+        tracing::warn!(service = %self.service, container = member.replica.as_str(), "a new version has not become ready, and is rolled back");
         let log = readiness::last_lines(engine, &member.id).await;
         self.failure = Some(Failure {
             generation: member.generation.number,

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::launch::Verdict;
 use super::{driver, members, readiness};
-use crate::docker::{Container, ContainerId};
+use crate::docker::{Container, ContainerId, ContainerName, ContainerNameBuf};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Order, Place};
@@ -77,7 +77,7 @@ pub(crate) async fn take_turn(
 fn find_serving(
     inventories: &Inventories,
     is_own: impl Fn(&ContainerSummary) -> bool,
-) -> Option<String> {
+) -> Option<ContainerNameBuf> {
     let nodes = inventories.site.nodes();
     let mut own = nodes.containers().filter(|known| is_own(known));
     Some(
@@ -114,7 +114,7 @@ async fn wait_for_others(
 
 /// A member that should serve, and is not ready.
 struct Absence {
-    name: String,
+    name: ContainerNameBuf,
     /// The end of a sentence about it.
     reason: String,
     /// The time in which that can change by itself.
@@ -167,7 +167,7 @@ async fn confirm(
     inventories: &Inventories,
     node: NodeAddr,
     id: &ContainerId,
-    name: &str,
+    name: &ContainerName,
 ) -> Result<()> {
     let nodes = inventories.site.nodes();
     let engine = nodes.live_engine(node)?;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::retirement::Retire;
-use crate::docker::{ContainerId, ContainerIdBuf, Status};
+use crate::docker::{ContainerId, ContainerIdBuf, ContainerNameBuf, Status};
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::{Capability, Member, Place, Removal};
@@ -23,7 +23,7 @@ pub(crate) struct Renamings {
 #[derive(Debug, Serialize, Deserialize)]
 struct Renaming {
     container: ContainerIdBuf,
-    name: String,
+    name: ContainerNameBuf,
     is_retired: bool,
 }
 

@@ -11,7 +11,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::conversations::Conversations;
 use super::sockets::Sockets;
-use crate::docker::{Container, ContainerId, ContainerIdBuf, Status};
+use crate::docker::{
+    Container, ContainerId, ContainerIdBuf, ContainerName, ContainerNameBuf, Status,
+};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Place};
@@ -33,7 +35,7 @@ peer_requests! {
     /// Replies when a replaced container has stopped.
     POST "replacement/retire" since MOVES: Retire(container: ContainerIdBuf) -> ();
     /// Replies when the receiver has applied the new `name` of a container on a `node`.
-    POST "replacement/handover" since MOVES: ConfirmHandover(node: NodeAddr, name: String) -> ();
+    POST "replacement/handover" since MOVES: ConfirmHandover(node: NodeAddr, name: ContainerNameBuf) -> ();
 }
 
 /// Handles [`Retire`].
@@ -137,7 +139,7 @@ fn settling_time(uptime: Duration, started_at: Option<OffsetDateTime>) -> Durati
 }
 
 /// Waits until no node sends new connections to a container. A node whose agent restarts still has its earlier rules.
-async fn wait_for_handover(site: &Site, name: &str) {
+async fn wait_for_handover(site: &Site, name: &ContainerName) {
     let since = Instant::now();
     let confirm = || ConfirmHandover::with(site.local.node, name);
     // Another node confirms as soon as it has the new name, but the records of the earlier name are removed in a later message.
@@ -151,7 +153,11 @@ async fn wait_for_handover(site: &Site, name: &str) {
 }
 
 /// Handles [`ConfirmHandover`].
-pub(crate) async fn confirm_handover(site: &Site, node: NodeAddr, name: &str) -> Result<()> {
+pub(crate) async fn confirm_handover(
+    site: &Site,
+    node: NodeAddr,
+    name: &ContainerName,
+) -> Result<()> {
     let container = name.parse()?;
     let applied = (site.cluster).wait_for_container(node, &container, RECORD_TIMEOUT);
     match applied.await {

@@ -66,7 +66,7 @@ pub(super) async fn save(
         return false;
     }
     let replica = split_temporary_of(&known.name, known.labels())
-        .map_or(known.replica(), |(_, replica)| replica);
+        .map_or(known.replica().as_str(), |(_, replica)| replica);
     let id = prefix(
         &service.to_string(),
         if is_failed { FAILED } else { &revision },

@@ -4,7 +4,9 @@ use arpanet_core::deployment::ServiceSpec;
 use arpanet_core::label;
 use serde::{Deserialize, Serialize};
 
-use crate::docker::{ApiVersion, Container, Json, Settings, labels};
+use crate::docker::{
+    ApiVersion, Container, ContainerName, ContainerNameBuf, Json, Settings, labels,
+};
 use crate::error::Result;
 use crate::files::uploads::{self, Upload};
 use crate::model::{AnyContainer, Dependencies, OriginalRequest, Pull};
@@ -20,7 +22,7 @@ pub(crate) struct Template {
     pub(crate) version: Option<ApiVersion>,
     pub(crate) uploads: Vec<Upload>,
     /// The name of the replica from which it was read. Compose makes that name an alias.
-    pub(crate) source_name: String,
+    pub(crate) source_name: ContainerNameBuf,
     /// Whether a `post_start` hook has run in that replica.
     pub(crate) has_hook: bool,
     /// `None` unless an `apply` of version 0.1.5 or later has stored it.
@@ -74,16 +76,16 @@ impl Template {
     }
 
     /// Returns the settings of the replica with this number and name.
-    pub(crate) fn replica(&self, number: u32, name: &str) -> Settings {
+    pub(crate) fn replica(&self, number: u32, name: &ContainerName) -> Settings {
         let (mut settings, mut endpoints) = (self.settings.clone(), self.settings.endpoints());
         let aliases = endpoints
             .values_mut()
             .filter_map(|endpoint| endpoint.get_mut("Aliases")?.as_array_mut());
         for alias in aliases
             .flatten()
-            .filter(|alias| **alias == self.source_name)
+            .filter(|alias| **alias == self.source_name.0)
         {
-            *alias = name.into();
+            *alias = name.as_str().into();
         }
         settings.set_endpoints(endpoints);
         settings.set_label(labels::NUMBER, number);

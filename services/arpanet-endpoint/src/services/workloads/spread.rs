@@ -201,7 +201,7 @@ async fn replace(services: &Services, original: &Container, address: NodeAddr) -
     };
     let mut package = Package::for_copies(site, original.clone()).await?;
     package.send_images(&services.images, engine).await?;
-    let mut driver = Driver::lock(inventories, ServiceId::Single(name.clone())).await?;
+    let mut driver = Driver::lock(inventories, ServiceId::Single(name.to_string())).await?;
     let members = driver.settle().await?;
     let recipe = &mut package.arrival.recipe;
     (recipe.id, recipe.addresses) = (NO_PREDECESSOR.to_owned(), Vec::new());
@@ -294,7 +294,7 @@ impl Duty for Originals {
                 watched.attempt = Some((needs, Instant::now()));
                 site.spawn(async move {
                     if let Err(error) = Box::pin(run(&shared, &id, false)).await {
-                        tracing::warn!(container = name, fault = ?error.fault, "could not give all nodes a copy of a global service");
+                        tracing::warn!(container = name.as_str(), fault = ?error.fault, "could not give all nodes a copy of a global service");
                     }
                     drop(lock);
                 });

@@ -78,7 +78,7 @@ fn containers_with_a_common_volume_move_together_to_a_node_with_room() {
         .zip(["1", "2", "12", "3", "3", "4"])
     {
         movable.volumes = volumes.chars().map(String::from).collect();
-        movable.name = movable.group.clone();
+        movable.name.0 = movable.group.clone();
     }
     hosts[0].disk.volumes = ["1", "2", "4"]
         .map(|name| (name.to_owned(), 2 << 20))

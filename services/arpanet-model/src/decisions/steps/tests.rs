@@ -1,14 +1,14 @@
 use super::*;
-use crate::docker::ContainerKeyBuf;
+use crate::docker::{ContainerKeyBuf, ContainerNameBuf};
 
 fn member(replica: usize, generation: u64, place: Place) -> Member {
     let id = format!("{replica}v{generation}");
     Member {
         node: "0.1".parse().unwrap(),
         key: ContainerKeyBuf(id.clone()),
-        name: id.clone(),
+        name: ContainerNameBuf(id.clone()),
         id: ContainerIdBuf(id),
-        replica: replica.to_string(),
+        replica: ContainerNameBuf(replica.to_string()),
         place,
         generation: Generation {
             number: generation,

@@ -12,8 +12,8 @@ use crate::api::compose::Client;
 use crate::api::compose::runs::Runs;
 use crate::docker::labels::Dependency;
 use crate::docker::{
-    Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf, Labels, Settings,
-    Status, labels,
+    Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf, ContainerName,
+    ContainerNameBuf, Labels, Settings, Status, labels,
 };
 use crate::error::Error;
 use crate::model::ContainerSummary;
@@ -32,7 +32,7 @@ const ABSENCE_TIME: Duration = Duration::from_secs(5);
 pub(super) struct Part {
     pub(super) node: NodeAddr,
     pub(super) id: ContainerIdBuf,
-    pub(super) replica: String,
+    pub(super) replica: ContainerNameBuf,
     pub(super) settings: Settings,
     /// `None` unless it is a sidecar.
     pub(super) owner: Option<Owner>,
@@ -41,7 +41,7 @@ pub(super) struct Part {
 #[derive(Debug, Clone)]
 pub(super) struct Owner {
     pub(super) id: ContainerIdBuf,
-    pub(super) replica: String,
+    pub(super) replica: ContainerNameBuf,
     pub(super) service: String,
 }
 
@@ -50,7 +50,7 @@ impl Part {
         nodes: &Nodes,
         node: NodeAddr,
         id: &ContainerId,
-        replica: &str,
+        replica: &ContainerName,
         settings: Settings,
     ) -> Self {
         let owner = (settings.owner())
@@ -140,7 +140,7 @@ pub(super) enum Progress {
 #[derive(Debug)]
 pub(super) struct Journal {
     /// By the names of their replicas.
-    pub(super) stopped: BTreeMap<String, Stopped>,
+    pub(super) stopped: BTreeMap<ContainerNameBuf, Stopped>,
     /// In the order of their creation, so each follows its dependencies.
     pub(super) created: Vec<Created>,
     /// The keys of the containers whose start has been requested.
@@ -297,7 +297,7 @@ impl Journal {
         let replica = split_temporary(reference).map(|(_, replica)| replica);
         let created = self.created.iter().map(|own| &own.part);
         let mut parts = created.chain(self.stopped.values().map(|own| &own.part));
-        parts.any(|part| part.id == reference || Some(&*part.replica) == replica)
+        parts.any(|part| part.id == reference || Some(part.replica.as_str()) == replica)
     }
 
     /// Whether a detached deploy is under way for the service of a new container.

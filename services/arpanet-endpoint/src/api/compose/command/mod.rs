@@ -25,7 +25,7 @@ use self::journal::{Created, Journal, Part, Stopped};
 use super::Client;
 use super::runs::Runs;
 use crate::decisions::overlap::requested_order;
-use crate::docker::{Container, Labels, Status, labels};
+use crate::docker::{Container, ContainerName, Labels, Status, labels};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::Caller;
@@ -284,7 +284,7 @@ impl Step {
             &nodes,
             new.engine.node,
             new.container.id(),
-            plan.replica(),
+            ContainerName::new(plan.replica()),
             plan.settings.clone(),
         );
         let keeps_serving = |owner: &str| {

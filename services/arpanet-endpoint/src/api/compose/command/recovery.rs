@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use super::journal::{Created, Journal, Part, Stopped};
 use super::{Command, POLL_INTERVAL};
+use crate::docker::ContainerName;
 use crate::docker::labels::{self, ASIDE_SUFFIX};
 use crate::error::{Error, Result};
 use crate::model::{AnyContainer, Caller, ContainerSummary, Place, RunState, split_temporary_of};
@@ -140,7 +141,7 @@ async fn read_journal(services: &Services, project: &str, caller: &Caller) -> Re
             |own| Part::of(&nodes, node.address, &own),
         );
         if let Some((_, replica)) = split_temporary_of(&known.name, known.labels()) {
-            replica.clone_into(&mut part.replica);
+            replica.clone_into(&mut part.replica.0);
         }
         journal
             .started
@@ -164,7 +165,7 @@ async fn read_journal(services: &Services, project: &str, caller: &Caller) -> Re
     ) {
         let (is_aside, replica) = (
             listed.labels().mark_aside(listed.name()),
-            listed.name().trim_end_matches(ASIDE_SUFFIX),
+            ContainerName::new(listed.name().trim_end_matches(ASIDE_SUFFIX)),
         );
         let successor = journal
             .created

@@ -15,7 +15,7 @@ use super::Command;
 use super::journal::Created;
 use super::journal::{Journal, Part, Stopped, is_broken};
 use crate::decisions::overlap::name_obstacle;
-use crate::docker::{Container, ContainerId, ContainerIdBuf, Status, labels};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerNameBuf, Status, labels};
 use crate::error::{Fault, Optional, Result};
 use crate::model::{AnyContainer, ContainerSummary, Place, addresses, temporary_name};
 use crate::model::{Caller, Capability, Generation, Order, Removal, RunState, ServiceId};
@@ -87,7 +87,7 @@ pub(super) async fn undo(command: &Command) {
     };
     let mut delayed = BTreeSet::new();
     // A container can still be in its grace period, which must not delay the others.
-    let is_stopping = |replica: &String| {
+    let is_stopping = |replica: &ContainerNameBuf| {
         let stopped = command
             .journal
             .lock()
@@ -122,7 +122,7 @@ pub(super) async fn undo(command: &Command) {
             (None, None) => Ok(()),
         };
         if let Err(error) = result {
-            tracing::warn!(container = replica, fault = ?error.fault, "could not start a container again after a failed command of Compose");
+            tracing::warn!(container = replica.as_str(), fault = ?error.fault, "could not start a container again after a failed command of Compose");
         }
     }
     command.journal.lock().needs_undo |= !delayed.is_empty();

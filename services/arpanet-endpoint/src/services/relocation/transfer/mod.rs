@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use arpanet_core::NodeAddr;
 use serde::{Deserialize, Serialize};
 
-use crate::docker::{ContainerIdBuf, Volume};
+use crate::docker::{ContainerIdBuf, ContainerNameBuf, Volume};
 use crate::error::Result;
 use crate::inventory::{Inventories, StoredState};
 use crate::model::Disk;
@@ -41,7 +41,7 @@ peer_requests! {
 }
 
 /// The name of each successor that should run, with its id, or else why it has not started.
-pub(crate) type Started = Vec<(String, Result<ContainerIdBuf, String>)>;
+pub(crate) type Started = Vec<(ContainerNameBuf, Result<ContainerIdBuf, String>)>;
 
 /// Everything that the target creates.
 #[derive(Debug, Serialize, Deserialize)]

@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{BeginTransfer, Fetch, Install, MeasureDisk, Reservation, Reserve, Shipment, Started};
-use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKey, labels};
+use crate::docker::{
+    Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerNameBuf, labels,
+};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::Disk;
@@ -411,7 +413,7 @@ impl Departure {
     }
 
     /// Returns the name of a container that could not start.
-    async fn restart(&self, inventories: &Inventories) -> Result<Option<String>> {
+    async fn restart(&self, inventories: &Inventories) -> Result<Option<ContainerNameBuf>> {
         let (site, engine, mut failed) = (&inventories.site, &inventories.site.local, None);
         for ((Arrival { recipe, .. }, should_run), key) in
             self.shipment.containers.iter().zip(self.keys())

@@ -9,7 +9,7 @@ use arpanet_util::file::replace_file_durably;
 use tokio::time::Instant;
 
 use super::{Fetch, Install, Reservation, Shipment, Started};
-use crate::docker::{ContainerIdBuf, ContainerKey, Status};
+use crate::docker::{ContainerIdBuf, ContainerKey, ContainerNameBuf, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::{Inventories, Owner, StoredState};
 use crate::keepers;
@@ -149,15 +149,15 @@ async fn accept(services: &Services, shipment: Shipment) -> Result<()> {
         }
     }
     // The earlier id and the name of each container so far. Owners precede their sidecars.
-    let mut earlier = Vec::<(ContainerIdBuf, String)>::new();
+    let mut earlier = Vec::<(ContainerIdBuf, ContainerNameBuf)>::new();
     for ((mut arrival, should_run), [_, key]) in containers.into_iter().zip(&transfer.containers) {
         let Recipe {
             id, name, settings, ..
         } = &mut arrival.recipe;
-        let is_owner = |(id, name): &(ContainerIdBuf, String)| {
+        let is_owner = |(id, name): &(ContainerIdBuf, ContainerNameBuf)| {
             settings
                 .owner()
-                .is_some_and(|owner| id.starts_with(owner) || name == owner)
+                .is_some_and(|owner| id.starts_with(owner) || *name == owner)
         };
         if let Some(index) = earlier.iter().position(is_owner) {
             settings.set_owner(&ids[index]);

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::rollout::{Rollout, Scope};
+use crate::docker::ContainerIdBuf;
 use crate::error::{Error, Result};
 use crate::inventory::desired::GetDesiredState;
 use crate::model::{
@@ -38,9 +39,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(15);
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Work {
     /// The ids of this node's containers that should run.
-    stopped: Vec<String>,
+    stopped: Vec<ContainerIdBuf>,
     /// The ids of this node's containers that should not exist.
-    surplus: Vec<String>,
+    surplus: Vec<ContainerIdBuf>,
     /// Whether containers must be created or replaced.
     needs_rollout: bool,
 }
@@ -209,7 +210,7 @@ async fn repair(services: &Arc<Services>, service: &ServiceId) -> Result<()> {
             start(services, known).await?;
         } else if work.surplus.contains(&known.id) && site.cluster.has_quorum() {
             tracing::warn!(
-                container = known.name,
+                container = known.name.as_str(),
                 "removes a replica that the desired state of its service lacks"
             );
             let _copies = workloads::before_end(
@@ -278,7 +279,7 @@ async fn start(services: &Services, known: &ContainerSummary) -> Result<()> {
             .await?;
         // The inventory has the result. The engine's error can contain secrets.
         tracing::warn!(
-            container = known.name,
+            container = known.name.as_str(),
             has_started = started.is_ok(),
             "no client of the cluster has stopped this replica"
         );

@@ -10,7 +10,7 @@ use super::rollout::Rollout;
 use crate::decisions::ownership;
 use crate::decisions::replicas::Differences;
 use crate::decisions::request::ContainerRequest;
-use crate::docker::{Container, labels};
+use crate::docker::{Container, ContainerName, labels};
 use crate::model::{AnyContainer, Generation, Member, NO_PREDECESSOR, Order, temporary_name};
 use crate::services::creation::Created;
 use crate::services::ports;
@@ -54,7 +54,7 @@ impl Rollout {
     async fn request(
         &self,
         number: u32,
-        replica: &str,
+        replica: &ContainerName,
         predecessor: Option<&Member>,
     ) -> Result<NewReplica> {
         let (site, mut settings, mut sidecars) = (
@@ -115,7 +115,7 @@ impl Rollout {
         request.predecessor = Some(format!("{id:.12}"));
         request.image_id.clone_from(&self.image.latest.id);
         (request.shown_image, request.caller) = (shown_image, Some(self.call.caller.clone()));
-        request.sidecars = sidecars.iter().map(|_| labels::new_id()).collect();
+        request.sidecars = sidecars.iter().map(|_| labels::new_key()).collect();
         if let Some(old) = predecessor.filter(|_| !sidecars.is_empty()) {
             request.constraint = old.node.to_string().parse()?;
         }
@@ -177,7 +177,7 @@ impl Rollout {
                 .filter(|known| known.unit() == sidecar.unit())
                 .filter_map(AnyContainer::generation);
             let all_labels = [
-                (labels::ID, key),
+                (labels::ID, key.0),
                 (
                     labels::GENERATION,
                     Generation::after(earlier, order).to_label(),

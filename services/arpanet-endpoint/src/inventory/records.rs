@@ -12,6 +12,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::docker::ContainerIdBuf;
 use crate::model::DesiredState;
 use crate::model::{
     AnyContainer, ContainerSummary, EngineInfo, Inventory, UsedPath, Vanished, VolumeSummary,
@@ -119,13 +120,14 @@ fn is_volatile(key: &str) -> bool {
     VOLATILE_KINDS.contains(&key.split('/').nth(1).unwrap_or_default())
 }
 
-fn add_lists<'a>(
+fn add_lists(
     records: &mut Records,
     kind: &str,
-    items: impl IntoIterator<Item = (&'a String, impl Serialize)>,
+    items: impl IntoIterator<Item = (impl AsRef<str>, impl Serialize)>,
 ) {
     for (name, item) in items {
-        let (item, bucket) = (json!(item).to_string(), stable_hash(name) % BUCKETS);
+        let item = json!(item).to_string();
+        let bucket = stable_hash(name.as_ref()) % BUCKETS;
         for part in 0_u32.. {
             let list = records.entry(format!("{INVENTORY_PREFIX}{kind}/{bucket}/{part}"));
             let list = list.or_default();
@@ -232,7 +234,7 @@ pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inv
         paths: by_key(paths, |used| &used.path),
         removals: items(records, "removals").collect(),
         stops: items(records, "stops").collect(),
-        failed_takeovers: items::<(String, String)>(records, "failed-takeovers").collect(),
+        failed_takeovers: items::<(ContainerIdBuf, String)>(records, "failed-takeovers").collect(),
         stuck_removals: by_key(stuck_removals, |stuck| &stuck.object),
         transfers: items(records, "transfers").collect(),
         kept_networks: items(records, "kept-networks").collect(),
@@ -245,7 +247,7 @@ pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inv
     }
 }
 
-fn by_key<T>(items: impl Iterator<Item = T>, key: fn(&T) -> &String) -> BTreeMap<String, T> {
+fn by_key<K: Ord + Clone, T>(items: impl Iterator<Item = T>, key: fn(&T) -> &K) -> BTreeMap<K, T> {
     items.map(|item| (key(&item).clone(), item)).collect()
 }
 

@@ -13,7 +13,10 @@ use crate::decisions::fit::{Demands, lacks_restriction};
 use crate::decisions::moves::MoveCandidate;
 use crate::decisions::overlap::requested_order;
 use crate::decisions::portability::{Neighbour, PortabilityFacts};
-use crate::docker::{ApiVersion, Container, Endpoints, Mount, Settings, Status, Volume, labels};
+use crate::docker::{
+    ApiVersion, Container, ContainerIdBuf, ContainerNameBuf, Endpoints, Mount, Settings, Status,
+    Volume, labels,
+};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::files::FileBundle;
 use crate::files::uploads::{self, Upload};
@@ -30,8 +33,8 @@ peer_requests! {
 /// Everything that a successor needs, except for the content of its images and volumes. Deputies store it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Recipe {
-    pub(super) id: String,
-    pub(super) name: String,
+    pub(super) id: ContainerIdBuf,
+    pub(super) name: ContainerNameBuf,
     pub(super) settings: Settings,
     /// The version of Docker's API in which the settings were requested. `None` for those of an inspection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -128,7 +131,7 @@ impl Package {
     pub(super) async fn for_transfer(
         services: &Services,
         inspected: Container,
-        party: &[String],
+        party: &[ContainerIdBuf],
     ) -> Result<Self> {
         let (site, neighbours) = (&services.site, neighbours(services).await?);
         let facts = describe(site, inspected.clone(), None);

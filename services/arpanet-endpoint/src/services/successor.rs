@@ -8,7 +8,10 @@ use std::path::PathBuf;
 use super::builder::{Blueprint, Purpose};
 use super::recipe::{Arrival, Recipe};
 use super::{Services, homes};
-use crate::docker::{Container, Settings, is_anonymous, is_docker_socket, labels};
+use crate::docker::{
+    Container, ContainerId, ContainerIdBuf, ContainerKeyBuf, ContainerName, Settings, is_anonymous,
+    is_docker_socket, labels,
+};
 use crate::error::Result;
 use crate::files::copies::{self, CopiedFiles};
 use crate::files::uploads;
@@ -21,13 +24,13 @@ const MAX_FORMER_IDS: usize = 8;
 
 peer_requests! {
     /// Creates the successor of a container without data, and returns its id.
-    POST "relocation/receive" since MOVES: Receive(generation: Generation; arrival: Arrival) -> String;
+    POST "relocation/receive" since MOVES: Receive(generation: Generation; arrival: Arrival) -> ContainerIdBuf;
 }
 
 /// The settings that only the successor has.
 #[derive(Debug)]
 pub(crate) struct Successor<'a> {
-    pub(super) key: String,
+    pub(super) key: ContainerKeyBuf,
     pub(super) generation: Generation,
     /// The engine would fill these from the image, and change their owner.
     pub(super) empty_volumes: &'a [&'a str],
@@ -36,14 +39,18 @@ pub(crate) struct Successor<'a> {
 impl Successor<'_> {
     pub(crate) fn new(generation: Generation) -> Self {
         Self {
-            key: labels::new_id(),
+            key: labels::new_key(),
             generation,
             empty_volumes: &[],
         }
     }
 
     /// Returns the id of the successor. It and its sidecars have temporary names, and are removed after a minute unless they get others.
-    pub(crate) async fn create(self, services: &Services, arrival: Arrival) -> Result<String> {
+    pub(crate) async fn create(
+        self,
+        services: &Services,
+        arrival: Arrival,
+    ) -> Result<ContainerIdBuf> {
         let Arrival { mut recipe, from } = arrival;
         let (nodes, recipes) = (services.site.nodes(), std::mem::take(&mut recipe.sidecars));
         let sidecars = Vec::from_iter(recipes.into_iter().map(|sidecar| {
@@ -73,8 +80,8 @@ impl Successor<'_> {
         services: &Services,
         mut recipe: Recipe,
         from: &str,
-        sidecars: Vec<String>,
-    ) -> Result<String> {
+        sidecars: Vec<ContainerKeyBuf>,
+    ) -> Result<ContainerIdBuf> {
         let (site, engine) = (&*services.site, &services.site.local);
         let files = recipe.files.install(&services.copies, &self.key).await?;
         let mut settings = recipe.settings.clone();
@@ -136,14 +143,14 @@ impl Successor<'_> {
 
     fn stamp(&self, site: &Site, recipe: &Recipe, from: &str) -> Stamp {
         let (labels, node) = (recipe.settings.labels(), &site.local.name);
-        let current = |home| homes::current(&site.cluster, home, labels.get(labels::ID));
+        let current = |home| homes::current(&site.cluster, home, labels.key());
         let mut published = recipe.ports.clone();
         published
             .iter_mut()
             .for_each(|ports| ports.home = current(ports.home));
         Stamp {
             key: self.key.clone(),
-            replica: recipe.name.clone(),
+            replica: recipe.name.to_string(),
             node: node.to_string(),
             reason: format!("{node} {}", Workload::of(labels).reason_for_arrival(from)),
             group: labels.get(labels::GROUP).to_owned(),
@@ -162,7 +169,7 @@ impl Successor<'_> {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Changes {
     /// The id of its owner, if it is a sidecar that gets another one.
-    pub(crate) owner: Option<String>,
+    pub(crate) owner: Option<ContainerIdBuf>,
     pub(crate) labels: BTreeMap<String, String>,
 }
 
@@ -170,13 +177,14 @@ pub(crate) struct Changes {
 pub(super) async fn recreate(
     site: &Site,
     spare: &Container,
-    name: &str,
+    name: &ContainerName,
     changes: &Changes,
-) -> Result<String> {
+) -> Result<ContainerIdBuf> {
     let (mut settings, mut original) = (spare.settings(), OriginalRequest::of(spare.labels()));
     if let Some(owner) = changes
         .owner
         .as_deref()
+        .map(ContainerId::as_str)
         .or(settings.owner())
         .map(str::to_owned)
     {

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::response::{self, read_body};
 use super::{Body, BodySender, Call, Engine, Site, Streamed, peer_requests};
+use crate::docker::{ContainerId, ContainerKey, ContainerNameBuf};
 use crate::error::{Error, Result};
 use crate::model::{ServiceId, stable_hash};
 
@@ -61,7 +62,7 @@ pub(crate) enum ClusterLock {
     Project(String),
     /// A name that was found to be free stays free until its container exists.
     #[display("container {_0}")]
-    Container(String),
+    Container(ContainerNameBuf),
     #[display("volume {_0}")]
     Volume(String),
     #[display("network {_0}")]
@@ -88,13 +89,13 @@ pub(crate) enum LocalLock<'a> {
     /// A task changes the staging volumes with this id.
     Transfer(&'a str),
     /// A task drains and stops the container with this id.
-    Retirement(&'a str),
+    Retirement(&'a ContainerId),
     /// A task starts a container with this port of its home node.
     Port(PublicPort),
     /// A task restores or removes the container with this key.
-    Spare(&'a str),
+    Spare(&'a ContainerKey),
     /// A task changes the stored uploads of the container with this id.
-    Uploads(&'a str),
+    Uploads(&'a ContainerId),
     /// Each export of this volume has a reference to the mutex, and no task locks it.
     Export(&'a str),
     /// The [command](super::OpenCall) with this id has a reference to the mutex, and no task locks it.

@@ -18,7 +18,9 @@ use super::survey::Predecessor;
 use super::survey::Survey;
 use super::ties::Ties;
 use super::{ownership, workloads};
-use crate::docker::{Settings, Volume, is_anonymous};
+use crate::docker::{
+    ContainerIdBuf, ContainerKey, ContainerNameBuf, Settings, Volume, is_anonymous,
+};
 use crate::error::Result;
 use crate::model::CopiedFiles;
 use crate::model::VolumeLocation;
@@ -29,7 +31,7 @@ pub struct Plan {
     /// The new container, with its node.
     pub placed: PlacedContainer,
     /// It differs from the requested one for a further replica that starts during a deploy.
-    pub name: String,
+    pub name: ContainerNameBuf,
     pub settings: Settings,
     /// The files that its node must copy first.
     pub files: Option<CopiedFiles>,
@@ -41,7 +43,7 @@ pub struct Plan {
     /// and the next list of its project could lack it.
     pub is_announced: bool,
     /// The id of its predecessor, if that is lost and has no data. The client can remove it.
-    pub lost_predecessor: Option<String>,
+    pub lost_predecessor: Option<ContainerIdBuf>,
     pub warnings: Vec<String>,
 }
 
@@ -65,7 +67,7 @@ pub fn plan(
     survey: &Survey,
     obstacles: &BTreeMap<NodeAddr, String>,
     creations: &[Creation],
-    key: &str,
+    key: &ContainerKey,
 ) -> Result<Plan> {
     let request = &survey.request;
     let lost_predecessor = check_predecessor(survey)?;
@@ -158,7 +160,7 @@ pub fn plan(
     Ok(Plan {
         placed,
         name: match generation.is_some() && request.predecessor.is_none() {
-            true => Suffix::Next.append(&request.name, key),
+            true => ContainerNameBuf(Suffix::Next.append(&request.name, key.as_str())),
             false => request.name.clone(),
         },
         settings,
@@ -205,7 +207,7 @@ fn describe_hosts(
 }
 
 /// Fails if the predecessor has a duplicate, or is lost with its data. Returns the id of another lost one.
-fn check_predecessor(survey: &Survey) -> Result<Option<String>> {
+fn check_predecessor(survey: &Survey) -> Result<Option<ContainerIdBuf>> {
     if let Some((node, old)) = survey.live_predecessor() {
         duplicates::check_unique(&survey.applications, &survey.nodes, node, old.name())?;
     }

@@ -6,7 +6,7 @@ use arpanet_core::label;
 
 use super::placement::Constraint;
 use super::ports::RequestedPorts;
-use crate::docker::Parameters;
+use crate::docker::{ContainerId, ContainerKeyBuf, ContainerNameBuf, Parameters};
 use crate::docker::{Labels, Mount, Settings, labels};
 use crate::error::Result;
 use crate::model::Caller;
@@ -16,7 +16,7 @@ use crate::model::{Dependencies, ServiceId, policy, split_temporary};
 #[derive(Debug)]
 pub struct ContainerRequest {
     /// Empty if the engine chooses it.
-    pub name: String,
+    pub name: ContainerNameBuf,
     pub settings: Settings,
     pub parameters: Parameters,
     /// The start of the id of the container that this one replaces. This one then has a [temporary name](crate::model::temporary_name).
@@ -27,7 +27,7 @@ pub struct ContainerRequest {
     pub shown_image: Option<String>,
     pub caller: Option<Caller>,
     /// The keys of the sidecars that start with it.
-    pub sidecars: Vec<String>,
+    pub sidecars: Vec<ContainerKeyBuf>,
     /// Empty outside of a project.
     pub project: String,
     /// See [`ServiceId::group`].
@@ -45,7 +45,7 @@ impl ContainerRequest {
         let labels = settings.labels();
         policy::validate(labels)?;
         Ok(Self {
-            name: name.trim_start_matches('/').to_owned(),
+            name: ContainerNameBuf(name.trim_start_matches('/').to_owned()),
             predecessor: None,
             shown_image: None,
             caller: None,
@@ -107,7 +107,7 @@ impl ContainerRequest {
     }
 
     /// Whether the container with this id is its predecessor.
-    pub fn replaces(&self, id: &str) -> bool {
+    pub fn replaces(&self, id: &ContainerId) -> bool {
         (self.predecessor.as_ref()).is_some_and(|start| id.starts_with(start))
     }
 

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::docker::{ContainerIdBuf, ContainerKey, ContainerName};
 use crate::error::Result;
 use crate::model::Workload;
 use crate::model::{Generation, Member, Order, Place};
@@ -28,9 +29,9 @@ pub type Step<'a> = (&'a Member, Action);
 pub struct Situation<'a> {
     pub members: &'a [Member],
     /// The key of the successor whose start a client has requested. Other successors start only if they are [complete](Member::is_complete).
-    pub requested: Option<&'a str>,
+    pub requested: Option<&'a ContainerKey>,
     /// The ids of the launched containers, with the reason if they have not become ready.
-    pub verdicts: &'a BTreeMap<String, Result<(), String>>,
+    pub verdicts: &'a BTreeMap<ContainerIdBuf, Result<(), String>>,
 }
 
 /// The containers that belong to one name, in ascending order of their generations.
@@ -163,7 +164,7 @@ impl<'a> Situation<'a> {
     }
 
     fn replicas(&self) -> Vec<Replica<'a>> {
-        let mut by_name = BTreeMap::<&str, Vec<&Member>>::new();
+        let mut by_name = BTreeMap::<&ContainerName, Vec<&Member>>::new();
         let members = self.members.iter();
         for member in members.filter(|member| member.place != Place::Temporary) {
             by_name.entry(&member.replica).or_default().push(member);

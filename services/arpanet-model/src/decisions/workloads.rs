@@ -7,7 +7,9 @@ use arpanet_core::{NodeAddr, label};
 
 use super::fit::{Demands, Host};
 use super::survey::Survey;
-use crate::docker::{is_anonymous, labels};
+use crate::docker::{
+    ContainerIdBuf, ContainerKey, ContainerName, ContainerNameBuf, is_anonymous, labels,
+};
 use crate::error::{Error, Result};
 use crate::model::Link;
 use crate::model::Workload;
@@ -21,7 +23,7 @@ const MAX_ORIGINAL_NAME_LENGTH: usize = MAX_NAME_LENGTH - ".255.254".len();
 ///
 /// # Errors
 /// [`Fault::Invalid`](crate::error::Fault::Invalid) if it has something that cannot exist on each node.
-pub(super) fn label_of_original(survey: &Survey, key: &str) -> Result<String> {
+pub(super) fn label_of_original(survey: &Survey, key: &ContainerKey) -> Result<String> {
     let request = &survey.request;
     let (name, all_labels) = (request.shown_name(), request.labels());
     if !request.workload().serves_own_host() {
@@ -81,10 +83,10 @@ pub(super) fn suggest_label(survey: &Survey) -> Option<String> {
 }
 
 /// Returns the name of a new copy.
-pub fn name_of_copy<L: Link>(original: &str, node: &Node<L>) -> String {
-    Some(format!("{original}.{}", node.name))
-        .filter(|name| name.len() <= MAX_NAME_LENGTH)
-        .unwrap_or_else(|| format!("{original}.{}", node.address))
+pub fn name_of_copy<L: Link>(original: &ContainerName, node: &Node<L>) -> ContainerNameBuf {
+    let name =
+        Some(format!("{original}.{}", node.name)).filter(|name| name.len() <= MAX_NAME_LENGTH);
+    ContainerNameBuf(name.unwrap_or_else(|| format!("{original}.{}", node.address)))
 }
 
 /// Iterates over the copies of a [family](AnyContainer::family) on a node, also over those that are being replaced.
@@ -106,7 +108,7 @@ pub enum Need {
     Creation,
     Update,
     /// Its copy with this id is current, and does not run.
-    Start(String),
+    Start(ContainerIdBuf),
     /// It does not fit, or has the original.
     Removal,
     /// It fits, but cannot get a current copy. The reason is the end of a sentence about the node.

@@ -6,7 +6,9 @@ use arpanet_core::replacement::Suffix;
 use super::Generation;
 use super::Workload;
 use super::{Caller, stable_hash};
-use crate::docker::{Container, Labels, labels};
+use crate::docker::{
+    Container, ContainerId, ContainerKey, ContainerName, ContainerNameBuf, Labels, labels,
+};
 
 /// The service to which a container belongs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
@@ -140,11 +142,11 @@ impl Place {
 }
 
 /// Stands for the id of a predecessor in the [temporary name](temporary_name) of a replica's first container.
-pub const NO_PREDECESSOR: &str = "000000000000";
+pub const NO_PREDECESSOR: &ContainerId = ContainerId::new("000000000000");
 
 /// Returns the name under which a successor is created, while the container with this id still has the name of the replica.
-pub fn temporary_name(predecessor: &str, replica: &str) -> String {
-    format!("{predecessor:.12}_{replica}")
+pub fn temporary_name(predecessor: &ContainerId, replica: &ContainerName) -> ContainerNameBuf {
+    ContainerNameBuf(format!("{predecessor:.12}_{replica}"))
 }
 
 /// Returns the start of the predecessor's id and the name of the replica, if this is a [temporary name](temporary_name).
@@ -176,8 +178,8 @@ pub fn revision_of(all_labels: Labels<'_>) -> String {
 
 /// A container of an engine or of an inventory. Both have the same identity.
 pub trait AnyContainer {
-    fn id(&self) -> &str;
-    fn name(&self) -> &str;
+    fn id(&self) -> &ContainerId;
+    fn name(&self) -> &ContainerName;
     fn labels(&self) -> Labels<'_>;
     /// Whether it runs, is paused or restarts.
     fn is_running(&self) -> bool;
@@ -188,16 +190,16 @@ pub trait AnyContainer {
     }
 
     /// Returns the value of [`labels::ID`], which outlasts a restoration, or the id of a container that no endpoint has created.
-    fn key(&self) -> &str {
+    fn key(&self) -> &ContainerKey {
         match self.is_placed() {
-            true => self.labels().get(labels::ID),
-            false => self.id(),
+            true => self.labels().key(),
+            false => ContainerKey::new(self.id()),
         }
     }
 
     /// Returns its name without the marks of a replacement.
-    fn replica(&self) -> &str {
-        Place::of(self.name(), self.labels(), self.is_running()).0
+    fn replica(&self) -> &ContainerName {
+        ContainerName::new(Place::of(self.name(), self.labels(), self.is_running()).0)
     }
 
     fn place(&self) -> Place {
@@ -279,11 +281,11 @@ pub trait AnyContainer {
 }
 
 impl AnyContainer for Container {
-    fn id(&self) -> &str {
+    fn id(&self) -> &ContainerId {
         self.id()
     }
 
-    fn name(&self) -> &str {
+    fn name(&self) -> &ContainerName {
         self.name()
     }
 

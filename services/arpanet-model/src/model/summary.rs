@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{AnyContainer, Condition, Data, DataKind, Place, ServiceId};
-use crate::docker::{Labels, labels};
+use crate::docker::{ContainerId, ContainerIdBuf, ContainerName, ContainerNameBuf, Labels, labels};
 
 /// A container of an [inventory](super::Inventory).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerSummary {
-    pub id: String,
-    pub name: String,
+    pub id: ContainerIdBuf,
+    pub name: ContainerNameBuf,
     pub image: String,
     /// Seconds since 1970.
     pub created: i64,
@@ -73,11 +73,11 @@ pub struct Protection {
 }
 
 impl AnyContainer for ContainerSummary {
-    fn id(&self) -> &str {
+    fn id(&self) -> &ContainerId {
         &self.id
     }
 
-    fn name(&self) -> &str {
+    fn name(&self) -> &ContainerName {
         &self.name
     }
 

@@ -20,8 +20,8 @@ use super::compose::command::starts;
 use super::images::containers::translate_inspected;
 use super::networks::ids;
 use super::{Client, DockerApi, compose};
-use crate::docker::is_stop_signal;
 use crate::docker::{Container, Json, Status};
+use crate::docker::{ContainerName, is_stop_signal};
 use crate::error::Result;
 use crate::files::{copies, uploads};
 use crate::inventory::{Found, Inventories};
@@ -136,13 +136,13 @@ async fn call(
             Err(error) if error.is_not_found() => {
                 let id = inventories.substitute(&reference, is_reading).await;
                 // A container knows only its recent ids.
-                let Some(id) = id.filter(|id| *id != reference) else {
+                let Some(id) = id.filter(|id| id.0 != reference) else {
                     return (vanished::respond(inventories, &reference, action).await)
                         .unwrap_or(Err(error));
                 };
                 let path = format!("/containers/{id}/{action}");
                 request.path = path.trim_end_matches('/').to_owned();
-                reference = id;
+                reference = id.0;
                 continue;
             }
             found => found?,
@@ -310,7 +310,7 @@ async fn call_live(
             Ok(live.stop(&parameters).await?.into_response())
         }
         "rename" => {
-            let name = request.query.get("name").trim_start_matches('/');
+            let name = ContainerName::new(request.query.get("name").trim_start_matches('/'));
             let _step = api.commands.step(container.labels(), client).await?;
             if compose::enlist(engine, &container, name).await? {
                 return Ok(response::done());

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::standby::{HasRecipe, StoreRecipe};
 use super::{failover, survey};
 use crate::decisions::fit::{self, Demands};
-use crate::docker::{Container, Mount, labels};
+use crate::docker::{Container, ContainerIdBuf, Mount, labels};
 use crate::error::{Error, Result};
 use crate::files::FileBundle;
 use crate::model::{AnyContainer, Capability, ContainerSummary, EngineInfo, Protection, policy};
@@ -78,9 +78,9 @@ pub(crate) struct Deputies {
     triggers: CheckTriggers,
     surroundings: Arc<Surroundings>,
     /// When the surroundings were read, and the ids of this node's containers at that time.
-    surveyed: Option<(Instant, BTreeSet<String>)>,
+    surveyed: Option<(Instant, BTreeSet<ContainerIdBuf>)>,
     /// By the ids of the containers for which failover is requested.
-    checks: BTreeMap<String, Check>,
+    checks: BTreeMap<ContainerIdBuf, Check>,
 }
 
 impl Duty for Deputies {
@@ -329,7 +329,7 @@ async fn find_deputies(
                 // The containerd store drops the image of a running container when a build takes its name. The deputy still has its copy.
                 Err(_) if was_deputy && !has_image => deputies.push(node),
                 Err(error) => {
-                    tracing::warn!(%error, container = known.name, node = name, "could not prepare a node for failover");
+                    tracing::warn!(%error, container = known.name.as_str(), node = name, "could not prepare a node for failover");
                     *is_lasting = false;
                     causes.push(format!("{name} could not get its image and settings"));
                 }

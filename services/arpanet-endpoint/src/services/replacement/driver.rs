@@ -14,7 +14,7 @@ use super::members;
 use super::readiness;
 use super::retirement::Retire;
 use crate::decisions::steps::{Action, Situation};
-use crate::docker::Container;
+use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKey};
 use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Defect, Generation, Member, Order, Place, ServiceId};
@@ -46,7 +46,7 @@ pub(super) async fn deploy(
 }
 
 /// Returns the container with a key, if it has the name of its replica.
-fn find_current<'a>(members: &'a [Member], key: &str) -> Option<&'a Member> {
+fn find_current<'a>(members: &'a [Member], key: &ContainerKey) -> Option<&'a Member> {
     (members.iter()).find(|member| member.key == key && member.place == Place::Current)
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct Driver<'a> {
     /// A successor that a client starts. Its own steps need only the inventories, which saves a list of each engine for each replica.
     inspected: Option<Member>,
     /// See [`Situation`].
-    verdicts: BTreeMap<String, Verdict>,
+    verdicts: BTreeMap<ContainerIdBuf, Verdict>,
     failure: Option<Failure>,
     pub(crate) observer: Option<Observer<'a>>,
 }
@@ -111,7 +111,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Gives a successor with a temporary name the suffix `next`.
-    pub(crate) async fn enlist(&self, engine: &Engine, id: &str) -> Result<Member> {
+    pub(crate) async fn enlist(&self, engine: &Engine, id: &ContainerId) -> Result<Member> {
         let attempt = || async {
             let restored = self.inventories.substitute(id, false).await;
             let inspected = engine.inspect(restored.as_deref().unwrap_or(id)).await?;
@@ -124,7 +124,7 @@ impl<'a> Driver<'a> {
 
     /// Ends the replacement that is under way, for a client that requests no start. A rollback is no error here.
     pub(crate) async fn settle(&mut self) -> Result<Vec<Member>> {
-        let members = self.run(Some("")).await;
+        let members = self.run(Some(ContainerKey::new(""))).await;
         self.failure = None;
         self.verdicts.clear();
         members
@@ -138,7 +138,7 @@ impl<'a> Driver<'a> {
         self.listing
             .expected
             .extend(successors.iter().map(|successor| successor.node));
-        let requested = successors.first().map_or("", |first| &first.key);
+        let requested = (successors.first()).map_or(ContainerKey::new(""), |first| &first.key);
         let members = self.run(Some(requested)).await?;
         for successor in successors {
             match (&self.failure, find_current(&members, &successor.key)) {
@@ -182,7 +182,7 @@ impl<'a> Driver<'a> {
     ///
     /// # Errors
     /// After a rollback, with the cause.
-    pub(crate) async fn take_over(mut self, engine: &Engine, id: &str) -> Result<()> {
+    pub(crate) async fn take_over(mut self, engine: &Engine, id: &ContainerId) -> Result<()> {
         self.listing.expected.insert(engine.node);
         let key = self.enlist(engine, id).await?.key;
         let members = self.run(Some(&key)).await?;
@@ -196,7 +196,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Returns the containers after the last step. See [`Situation`] for `requested`.
-    pub(super) async fn run(&mut self, requested: Option<&str>) -> Result<Vec<Member>> {
+    pub(super) async fn run(&mut self, requested: Option<&ContainerKey>) -> Result<Vec<Member>> {
         let (mut failing_since, mut is_thorough, mut has_inspected_all) = (None, false, false);
         self.listing.forget();
         let inspected = self.inspected.take();
@@ -264,7 +264,7 @@ impl<'a> Driver<'a> {
                 if since.elapsed() > RETRY_TIME {
                     return Err(error);
                 }
-                tracing::debug!(%error, container = member.name, ?action, "a step of a deploy has failed");
+                tracing::debug!(%error, container = member.name.as_str(), ?action, "a step of a deploy has failed");
                 sleep(RETRY_INTERVAL).await;
             }
         }
@@ -369,7 +369,7 @@ impl<'a> Driver<'a> {
             }
         };
         // The output of a container can have secrets.
-        tracing::warn!(service = %self.service, container = member.replica, "a new version has not become ready, and is rolled back");
+        tracing::warn!(service = %self.service, container = member.replica.as_str(), "a new version has not become ready, and is rolled back");
         let log = readiness::last_lines(engine, &member.id).await;
         self.failure = Some(Failure {
             generation: member.generation.number,
@@ -380,7 +380,12 @@ impl<'a> Driver<'a> {
     /// Whether a lost container must not be given up, because the other side of a partition can be rolling back to it.
     ///
     /// The majority decides that for a move, and a client for a deploy.
-    fn must_stay(&self, member: &Member, members: &[Member], requested: Option<&str>) -> bool {
+    fn must_stay(
+        &self,
+        member: &Member,
+        members: &[Member],
+        requested: Option<&ContainerKey>,
+    ) -> bool {
         let mut later = members
             .iter()
             .filter(|other| other.succeeds(member) && other.place != Place::Failed);

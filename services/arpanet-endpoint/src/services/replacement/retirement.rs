@@ -11,7 +11,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::conversations::Conversations;
 use super::sockets::Sockets;
-use crate::docker::{Container, Status};
+use crate::docker::{
+    Container, ContainerId, ContainerIdBuf, ContainerName, ContainerNameBuf, Status,
+};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Place};
@@ -31,13 +33,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 peer_requests! {
     /// Replies when a replaced container has stopped.
-    POST "replacement/retire" since MOVES: Retire(container: String) -> ();
+    POST "replacement/retire" since MOVES: Retire(container: ContainerIdBuf) -> ();
     /// Replies when the receiver has applied the new `name` of a container on a `node`.
-    POST "replacement/handover" since MOVES: ConfirmHandover(node: NodeAddr, name: String) -> ();
+    POST "replacement/handover" since MOVES: ConfirmHandover(node: NodeAddr, name: ContainerNameBuf) -> ();
 }
 
 /// Handles [`Retire`].
-pub(crate) async fn retire(inventories: &Inventories, id: &str) -> Result<()> {
+pub(crate) async fn retire(inventories: &Inventories, id: &ContainerId) -> Result<()> {
     let _lock = inventories
         .site
         .lock_locally(LocalLock::Retirement(id))
@@ -46,7 +48,7 @@ pub(crate) async fn retire(inventories: &Inventories, id: &str) -> Result<()> {
 }
 
 /// Retires a container in the background, unless that is under way.
-pub(super) fn begin(inventories: &Arc<Inventories>, id: &str) {
+pub(super) fn begin(inventories: &Arc<Inventories>, id: &ContainerId) {
     let site = &inventories.site;
     if let Ok(lock) = site.mutex(LocalLock::Retirement(id)).try_lock_owned() {
         let (shared, id) = (Arc::clone(inventories), id.to_owned());
@@ -54,7 +56,7 @@ pub(super) fn begin(inventories: &Arc<Inventories>, id: &str) {
     }
 }
 
-async fn drain_and_stop(inventories: &Inventories, id: &str) -> Result<()> {
+async fn drain_and_stop(inventories: &Inventories, id: &ContainerId) -> Result<()> {
     let site = &*inventories.site;
     let container = site.local.inspect(id).await?;
     if !container.is_running() && inventories.claims.has_spare(container.key()) {
@@ -137,7 +139,7 @@ fn settling_time(uptime: Duration, started_at: Option<OffsetDateTime>) -> Durati
 }
 
 /// Waits until no node sends new connections to a container. A node whose agent restarts still has its earlier rules.
-async fn wait_for_handover(site: &Site, name: &str) {
+async fn wait_for_handover(site: &Site, name: &ContainerName) {
     let since = Instant::now();
     let confirm = || ConfirmHandover::with(site.local.node, name);
     // Another node confirms as soon as it has the new name, but the records of the earlier name are removed in a later message.
@@ -151,7 +153,11 @@ async fn wait_for_handover(site: &Site, name: &str) {
 }
 
 /// Handles [`ConfirmHandover`].
-pub(crate) async fn confirm_handover(site: &Site, node: NodeAddr, name: &str) -> Result<()> {
+pub(crate) async fn confirm_handover(
+    site: &Site,
+    node: NodeAddr,
+    name: &ContainerName,
+) -> Result<()> {
     let container = name.parse()?;
     let applied = (site.cluster).wait_for_container(node, &container, RECORD_TIMEOUT);
     match applied.await {

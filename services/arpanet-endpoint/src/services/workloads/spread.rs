@@ -14,7 +14,7 @@ use super::{derived, end_all};
 use crate::decisions::fit::Demands;
 use crate::decisions::fit::Purpose;
 use crate::decisions::workloads::{Need, name_of_copy, needs};
-use crate::docker::{Container, Mount};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, Mount};
 use crate::error::{Error, Result};
 use crate::model::{
     AnyContainer, ContainerSummary, Generation, NO_PREDECESSOR, Order, Place, ServiceId,
@@ -42,7 +42,7 @@ const MAX_REASON_CHARACTERS: usize = 200;
 type Needs = BTreeMap<NodeAddr, Need>;
 
 /// Handles [`Spread`](super::Spread).
-pub(crate) async fn on_request(services: &Services, id: &str) -> Result<()> {
+pub(crate) async fn on_request(services: &Services, id: &ContainerId) -> Result<()> {
     Box::pin(run(services, id, true)).await
 }
 
@@ -73,7 +73,7 @@ async fn find_needs(
     Ok(all)
 }
 
-async fn run(services: &Services, id: &str, is_requested: bool) -> Result<()> {
+async fn run(services: &Services, id: &ContainerId, is_requested: bool) -> Result<()> {
     let (site, inventories) = (&services.site, &services.inventories);
     let family = site.local.inspect(id).await?.family();
     let _lease = site.lock(ClusterLock::Copies(family)).await?;
@@ -201,7 +201,7 @@ async fn replace(services: &Services, original: &Container, address: NodeAddr) -
     };
     let mut package = Package::for_copies(site, original.clone()).await?;
     package.send_images(&services.images, engine).await?;
-    let mut driver = Driver::lock(inventories, ServiceId::Single(name.clone())).await?;
+    let mut driver = Driver::lock(inventories, ServiceId::Single(name.to_string())).await?;
     let members = driver.settle().await?;
     let recipe = &mut package.arrival.recipe;
     (recipe.id, recipe.addresses) = (NO_PREDECESSOR.to_owned(), Vec::new());
@@ -251,7 +251,7 @@ struct Watched {
 
 /// Gives copies to the nodes that join, return or begin to fit. While nothing changes, it sends no request.
 #[derive(Debug, Default)]
-pub(crate) struct Originals(BTreeMap<String, Watched>);
+pub(crate) struct Originals(BTreeMap<ContainerIdBuf, Watched>);
 
 impl Duty for Originals {
     async fn pass(&mut self, services: &Arc<Services>) -> Wake {
@@ -294,7 +294,7 @@ impl Duty for Originals {
                 watched.attempt = Some((needs, Instant::now()));
                 site.spawn(async move {
                     if let Err(error) = Box::pin(run(&shared, &id, false)).await {
-                        tracing::warn!(container = name, fault = ?error.fault, "could not give all nodes a copy of a global service");
+                        tracing::warn!(container = name.as_str(), fault = ?error.fault, "could not give all nodes a copy of a global service");
                     }
                     drop(lock);
                 });

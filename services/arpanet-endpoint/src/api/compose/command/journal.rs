@@ -11,7 +11,10 @@ use tokio::time::Instant;
 use crate::api::compose::Client;
 use crate::api::compose::runs::Runs;
 use crate::docker::labels::Dependency;
-use crate::docker::{Container, Labels, Settings, Status, labels};
+use crate::docker::{
+    Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf, ContainerName,
+    ContainerNameBuf, Labels, Settings, Status, labels,
+};
 use crate::error::Error;
 use crate::model::ContainerSummary;
 use crate::model::{AnyContainer, Defect, Generation, means, split_temporary};
@@ -28,8 +31,8 @@ const ABSENCE_TIME: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub(super) struct Part {
     pub(super) node: NodeAddr,
-    pub(super) id: String,
-    pub(super) replica: String,
+    pub(super) id: ContainerIdBuf,
+    pub(super) replica: ContainerNameBuf,
     pub(super) settings: Settings,
     /// `None` unless it is a sidecar.
     pub(super) owner: Option<Owner>,
@@ -37,8 +40,8 @@ pub(super) struct Part {
 
 #[derive(Debug, Clone)]
 pub(super) struct Owner {
-    pub(super) id: String,
-    pub(super) replica: String,
+    pub(super) id: ContainerIdBuf,
+    pub(super) replica: ContainerNameBuf,
     pub(super) service: String,
 }
 
@@ -46,8 +49,8 @@ impl Part {
     pub(super) fn new(
         nodes: &Nodes,
         node: NodeAddr,
-        id: &str,
-        replica: &str,
+        id: &ContainerId,
+        replica: &ContainerName,
         settings: Settings,
     ) -> Self {
         let owner = (settings.owner())
@@ -92,10 +95,10 @@ impl Part {
         self.settings.labels()
     }
 
-    pub(super) fn key(&self) -> &str {
-        Some(self.labels().get(labels::ID))
-            .filter(|key| !key.is_empty())
-            .unwrap_or(&self.id)
+    pub(super) fn key(&self) -> &ContainerKey {
+        Some(self.labels().key())
+            .filter(|key| !key.as_str().is_empty())
+            .unwrap_or(ContainerKey::new(&self.id))
     }
 
     pub(super) fn service(&self) -> &str {
@@ -137,20 +140,20 @@ pub(super) enum Progress {
 #[derive(Debug)]
 pub(super) struct Journal {
     /// By the names of their replicas.
-    pub(super) stopped: BTreeMap<String, Stopped>,
+    pub(super) stopped: BTreeMap<ContainerNameBuf, Stopped>,
     /// In the order of their creation, so each follows its dependencies.
     pub(super) created: Vec<Created>,
     /// The keys of the containers whose start has been requested.
-    pub(super) requested: BTreeSet<String>,
+    pub(super) requested: BTreeSet<ContainerKeyBuf>,
     /// The keys of those that have started without a deploy.
-    pub(super) started: BTreeSet<String>,
+    pub(super) started: BTreeSet<ContainerKeyBuf>,
     /// The errors of the sidecars that could not start, by their keys.
-    pub(super) refused: BTreeMap<String, String>,
+    pub(super) refused: BTreeMap<ContainerKeyBuf, String>,
     /// The deploys that are under way, each with its service, by the keys of their containers.
-    pub(super) deploys: BTreeMap<String, (String, Progress)>,
+    pub(super) deploys: BTreeMap<ContainerKeyBuf, (String, Progress)>,
     pub(super) first_deploy: Option<Instant>,
     /// The keys of the sidecars that have become ready.
-    pub(super) verified: BTreeSet<String>,
+    pub(super) verified: BTreeSet<ContainerKeyBuf>,
     /// The services for which the client still waited at its last look.
     pub(super) unmet: BTreeSet<String>,
     /// Whether one of those was broken, so that the client has a reason to give up.
@@ -294,7 +297,7 @@ impl Journal {
         let replica = split_temporary(reference).map(|(_, replica)| replica);
         let created = self.created.iter().map(|own| &own.part);
         let mut parts = created.chain(self.stopped.values().map(|own| &own.part));
-        parts.any(|part| part.id == reference || Some(&*part.replica) == replica)
+        parts.any(|part| part.id == reference || Some(part.replica.as_str()) == replica)
     }
 
     /// Whether a detached deploy is under way for the service of a new container.

@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{BeginTransfer, Fetch, Install, MeasureDisk, Reservation, Reserve, Shipment, Started};
-use crate::docker::{Container, labels};
+use crate::docker::{
+    Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerNameBuf, labels,
+};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::Disk;
@@ -101,7 +103,7 @@ async fn persist<F: Future<Output = Result<T>>, T>(operation: impl Fn() -> F) ->
 }
 
 /// Accepts the failure of a request if a client of the engine has removed its container.
-async fn unless_removed(engine: &Engine, id: &str, result: Result<()>) -> Result<()> {
+async fn unless_removed(engine: &Engine, id: &ContainerId, result: Result<()>) -> Result<()> {
     match result {
         Err(_) if engine.lacks(id).await => Ok(()),
         result => result,
@@ -112,7 +114,7 @@ async fn unless_removed(engine: &Engine, id: &str, result: Result<()>) -> Result
 async fn pack(
     services: &Services,
     inspected: Container,
-    party: &[String],
+    party: &[ContainerIdBuf],
     target: &Engine,
 ) -> Result<Arrival> {
     let mut package = Package::for_transfer(services, inspected, party).await?;
@@ -122,7 +124,7 @@ async fn pack(
 
 impl Departure {
     /// Checks the target, and copies the images. This changes nothing else.
-    async fn prepare(services: &Services, ids: &[String], target: &Engine) -> Result<Self> {
+    async fn prepare(services: &Services, ids: &[ContainerIdBuf], target: &Engine) -> Result<Self> {
         let (site, mut all) = (&services.site, Vec::new());
         for id in ids {
             let inspected = site.local.inspect(id).await?;
@@ -142,7 +144,7 @@ impl Departure {
             volumes.push(volume);
         }
         check_target(&services.inventories, target, &usages).await?;
-        let keys = |container: &Container| [container.key().to_owned(), labels::new_id()];
+        let keys = |container: &Container| [container.key().to_owned(), labels::new_key()];
         let transfer = Transfer {
             id: labels::new_id(),
             from: site.local.node,
@@ -172,9 +174,9 @@ impl Departure {
     }
 
     /// The ids of the containers change if a prune removes them, but their keys stay.
-    fn keys(&self) -> Vec<&str> {
+    fn keys(&self) -> Vec<&ContainerKey> {
         let containers = self.shipment.transfer.containers.iter();
-        containers.map(|[key, _]| key.as_str()).collect()
+        containers.map(|[key, _]| &**key).collect()
     }
 
     /// Protects the containers, their volumes and their copies from prunes on both nodes.
@@ -411,7 +413,7 @@ impl Departure {
     }
 
     /// Returns the name of a container that could not start.
-    async fn restart(&self, inventories: &Inventories) -> Result<Option<String>> {
+    async fn restart(&self, inventories: &Inventories) -> Result<Option<ContainerNameBuf>> {
         let (site, engine, mut failed) = (&inventories.site, &inventories.site.local, None);
         for ((Arrival { recipe, .. }, should_run), key) in
             self.shipment.containers.iter().zip(self.keys())

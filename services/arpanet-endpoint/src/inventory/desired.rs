@@ -295,14 +295,9 @@ impl Inventories {
         if copies.is_empty() {
             return copies;
         }
-        let (merged, removals) = (
-            merge_states(
-                others
-                    .flat_map(|node| copies_of(node))
-                    .chain(copies.values()),
-            ),
-            self.removals(),
-        );
+        let foreign = Vec::from_iter(others.flat_map(copies_of));
+        let merged = merge_states(foreign.into_iter().chain(copies.values()));
+        let removals = self.removals();
         let containers = by_service(nodes.containers().filter(|known| !removals.covers(*known)));
         let (is_active, is_current) = (self.has_desired_states(), self.are_current());
         copies.retain(|name, copy| {

@@ -393,6 +393,71 @@ fn a_service_of_apply_keeps_its_replicas_and_loses_the_address_of_its_variable()
     }
 }
 
+/// The previous release stores no desired state, so the upgraded nodes derive it from the containers.
+#[arpanet_live::needs(docker, current-docker, previous)]
+#[test]
+fn services_get_a_history_without_a_replacement_and_a_node_can_go_back() {
+    let project = &start_release(&previous_release());
+    let lab = &project.lab;
+    let agent = "services:\n  agent: {image: arpanet2-lab, init: true, command: sleep 3600, labels: {arpanet.mode: global}}";
+    let file = MOVING_APPLICATION.replace("services:", agent);
+    std::fs::write(project.path("compose.yaml"), file).unwrap();
+    deploy(project, "node2", 1);
+    project.run(
+        "node2",
+        "docker exec shop-db-1 sh -c 'echo apples >/data/row'",
+    );
+    let worker = |version: &str| {
+        let mut container = ContainerSpec::image("arpanet2-lab").env("VERSION", version);
+        container.command = vec!["sleep".to_owned(), "3600".to_owned()];
+        container.stop_grace = Some(Duration::ZERO);
+        ServiceSpec::new("blog/worker", container)
+    };
+    lab.apply("node2", &worker("1")).unwrap();
+    let starts = || {
+        let all = "docker inspect -f '{{.Id}} {{.State.StartedAt}}' $(docker ps -q -f label=com.docker.compose.project)";
+        HOSTS.map(|host| lines(&lab.shell(host, all)))
+    };
+    let total = || starts().iter().map(BTreeSet::len).sum::<usize>();
+    wait_for_eq(8, total);
+    let before = starts();
+    let clients = PORTS.map(|port| ("node4", repeat("", &format!("http://{port}/"))));
+    let load = Load::start(project, &clients);
+
+    upgrade(lab, "node1");
+    lab.expect_error("node1", "rollback shop/web", 1, &["node2"]);
+    upgrade(lab, "node2");
+    upgrade(lab, "node3");
+    for service in ["shop/web", "shop/db", "shop/agent", "blog/worker"] {
+        let history = || lab.try_arpanet2("node3", &format!("history {service}")).out;
+        wait_for_text("1 (current)", history);
+    }
+    load.expect_no_failure("the upgrade");
+    assert_eq!(starts(), before);
+
+    deploy(project, "node3", 2);
+    lab.apply("node3", &worker("2")).unwrap();
+    lab.arpanet2("node1", "rollback shop/web blog/worker");
+    expect_version(project, PORTS[0], 1);
+    let version = project.run("node1", "docker exec blog-worker-1 sh -c 'echo $VERSION'");
+    assert_eq!(version, "1");
+    load.expect_no_failure("a deploy and a rollback");
+    wait_for_success(|| lab.try_arpanet2("node1", "status --check"));
+
+    let before = starts();
+    lab.run(
+        "node2",
+        &format!("{PROGRAM} upgrade {}", previous_release()),
+    );
+    wait_for_all_engines(lab);
+    assert_eq!(
+        project.run("node2", "docker exec shop-db-1 cat /data/row"),
+        "apples"
+    );
+    load.expect_no_failure("the return to the previous release");
+    assert_eq!(starts(), before);
+}
+
 /// That release has stored the uploads, and has given the recipes to the deputies.
 #[arpanet_live::needs(docker, current-docker, fourth-release)]
 #[test]

@@ -167,7 +167,7 @@ fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Probl
             format!(
                 "the deploy of {name} is stuck after {replaced} of {total} replicas, because its `up` was interrupted"
             ),
-            "run `docker compose up` again, with the new version or the earlier one; after `docker compose create`, run `docker compose start`",
+            "run `docker compose up` again, or `arpanet2 rollback` with the service to keep the earlier version; after `docker compose create`, run `docker compose start`",
         ),
         DeployKind::Deploy => (
             format!("the deploy of {name} is stuck after {replaced} of {total} replicas"),
@@ -262,7 +262,7 @@ fn of_application(
     {
         let creation = match service.is_applied {
             true => {
-                "the cluster creates a replica without data again if it has a majority and a node fits; otherwise, apply the service again"
+                "apply the service again; the cluster does that itself only if the replica had no data, and needs a majority of the nodes"
             }
             false => "`docker compose up` creates it again",
         };

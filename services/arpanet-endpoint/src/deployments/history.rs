@@ -21,18 +21,17 @@ const RECORDING_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn read(services: &Services, service: &ServiceId) -> Result<DesiredState> {
     require_desired_states(services)?;
     let deadline = Instant::now() + RECORDING_TIMEOUT;
-    while recorder::find_recorder(services, service).is_some() && Instant::now() < deadline {
+    let lacks_revision =
+        || services.inventories.desired(service).current().is_none() && exists(services, service);
+    while (recorder::find_recorder(services, service).is_some() || lacks_revision())
+        && Instant::now() < deadline
+    {
         sleep(RETRY_INTERVAL).await;
     }
     let desired = services.inventories.desired(service);
     if desired.current().is_some() {
         return Ok(desired);
-    } else if !services
-        .site
-        .nodes()
-        .containers()
-        .any(|known| known.is_in_unit(service))
-    {
+    } else if !exists(services, service) {
         return Err(missing(service));
     }
     let error = Error::new(
@@ -40,6 +39,13 @@ pub(super) async fn read(services: &Services, service: &ServiceId) -> Result<Des
         format!("the service {service} has no revision yet"),
     );
     Err(error.with_hint("it gets one at the end of a deploy through the cluster endpoint, as with docker --context arpanet2 compose up"))
+}
+
+/// Whether a service has a container, or should have one.
+fn exists(services: &Services, service: &ServiceId) -> bool {
+    let nodes = services.site.nodes();
+    services.inventories.desired(service).exists()
+        || nodes.containers().any(|known| known.is_in_unit(service))
 }
 
 pub(super) async fn spec(
@@ -83,7 +89,7 @@ pub(super) async fn past_logs(
             require_desired_states(services)?;
             (
                 FAILED.to_owned(),
-                "only a version that has started and was rolled back has one; the revision before the current one is called previous",
+                "only a version that has failed during its deploy has one; after a rollback by command, request the previous log instead",
             )
         }
         _ => {
@@ -112,6 +118,7 @@ pub(super) async fn past_logs(
                     "the log of the {version} version of {service} can be"
                 ))
                 .into(),
+            None if !exists(services, service) => missing(service),
             None => Error::new(
                 ErrorKind::NotFound,
                 format!("no node has a log of the {version} version of {service}"),

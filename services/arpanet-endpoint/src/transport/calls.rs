@@ -27,6 +27,9 @@ pub(crate) struct OpenCall {
 
 impl Site {
     pub(crate) fn open_call(&self, caller: Caller) -> OpenCall {
+        if self.is_new() {
+            self.first_calls.lock().insert(caller.id.clone());
+        }
         OpenCall {
             _reference: self.mutex(LocalLock::Call(&caller.id)),
             caller,
@@ -36,7 +39,12 @@ impl Site {
     /// Handles [`IsCallOpen`].
     pub(crate) fn is_call_open(&self, IsCallOpen { id, can_reconnect }: IsCallOpen) -> bool {
         Arc::strong_count(&self.mutex(LocalLock::Call(&id))) > 1
-            || (can_reconnect && self.local.since.elapsed() < RECONNECTION_TIME)
+            || (can_reconnect && self.is_new() && !self.first_calls.lock().contains(&id))
+    }
+
+    /// Whether a client of the previous agent can still reconnect.
+    fn is_new(&self) -> bool {
+        self.local.since.elapsed() < RECONNECTION_TIME
     }
 
     /// Whether a command has ended, or its entry node is down. A node that merely does not respond can still be at work.

@@ -1,12 +1,13 @@
 //! This node, with its connections to all others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 
 use arpanet_core::Cluster;
 use arpanet_core::network::Network;
 use futures_util::FutureExt;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -72,6 +73,8 @@ pub(crate) struct Site {
     pub(crate) node_source: OnceLock<Weak<dyn NodeSource>>,
     /// The locks that this node grants to the cluster, and its local ones.
     pub(crate) locks: SharedByName<tokio::sync::Mutex<()>>,
+    /// The ids of the commands that this agent has served right after its start. It knows their end, so it awaits no reconnection.
+    pub(crate) first_calls: Mutex<BTreeSet<String>>,
     pub(crate) stopped: CancellationToken,
     pub(crate) tasks: TaskTracker,
     /// The runtime that has started the endpoint. It gets all tasks, also those of callers on other runtimes.

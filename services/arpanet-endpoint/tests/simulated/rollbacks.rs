@@ -358,3 +358,16 @@ async fn any_node_has_the_logs_of_the_previous_and_of_the_failed_version() {
             .text
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_agent_has_the_history_right_after_an_up() {
+    let cluster = SimulatedCluster::with_images().await;
+    let compose = Compose::new(&cluster, 0, false);
+    compose.up(&[Spec::server("web")], 1).await.unwrap();
+    assert_eq!(cluster.numbers(1, "shop/web").await, [1]);
+    let misspelt = cluster
+        .api(1)
+        .past_logs("shop/wbe", PastVersion::Failed)
+        .await;
+    assert!(misspelt.unwrap_err().to_string().contains("does not exist"));
+}

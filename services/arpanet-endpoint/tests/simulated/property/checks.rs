@@ -170,7 +170,7 @@ impl Run {
             );
             // Other tests cover when a missing container must be reported.
             let is_about_missing = |line: &str| {
-                let is_vanished = [reason::VANISHED, reason::GIVEN_UP]
+                let is_vanished = [reason::VANISHED, reason::GIVEN_UP, "is missing"]
                     .iter()
                     .any(|it| line.contains(it));
                 is_vanished && containers.iter().all(|it| !line.contains(&it.1.name))

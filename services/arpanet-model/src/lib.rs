@@ -4,6 +4,10 @@
 //! It is internal, so its API can change in every version. `arpanet-endpoint` exports the parts that stay.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 #![allow(missing_docs, reason = "only `arpanet-endpoint` uses the items")]
+#![allow(
+    rustdoc::private_intra_doc_links,
+    reason = "the docs are for maintainers"
+)]
 
 pub mod decisions;
 pub mod docker;

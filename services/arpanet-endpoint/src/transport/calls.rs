@@ -42,7 +42,7 @@ impl Site {
             || (can_reconnect && self.is_new() && !self.first_calls.lock().contains(&id))
     }
 
-    /// Whether a client of the previous agent can still reconnect.
+    /// Whether this agent has just started, so that a client of the previous one can still reconnect.
     fn is_new(&self) -> bool {
         self.local.since.elapsed() < RECONNECTION_TIME
     }

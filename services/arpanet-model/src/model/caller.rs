@@ -23,7 +23,7 @@ pub struct Caller {
 pub enum CallerKind {
     /// One run of Compose. The id is the trace id of its requests.
     Compose,
-    /// Another client of Docker's API. Its requests cannot be told from those of others.
+    /// Another client of Docker's API. Its requests have no trace id, so the endpoint cannot attribute them to it.
     Anonymous,
     /// An `apply` or a rollback.
     Api,

@@ -130,7 +130,7 @@ fn device_counters(host: &TunnelHost) -> (u64, u64) {
 /// Restarts the tunnel of `a` with the same key. Both sides then establish a new session.
 fn restart_tunnel(a: &mut TunnelHost, b: &TunnelHost) {
     a.drop_tunnel();
-    a.start(PORT);
+    a.launch(PORT);
     a.add_peer(b, Some(b.endpoint()), &[b.overlay]);
 }
 
@@ -140,6 +140,7 @@ async fn rejects_replayed_datagrams() {
     let (mut a, b) = tunnel_pair().await;
     let capture = PacketCapture::start(&a);
     restart_tunnel(&mut a, &b);
+    a.net.wait_for_carrier("wg0", LIMIT).await.unwrap();
     for _ in 0..3 {
         echo(&a, &b);
     }

@@ -93,7 +93,7 @@ async fn multi_queue_device_has_one_owner_and_survives_restarts() {
     for (host, threads) in [(&mut a, 1), (&mut b, 1)] {
         host.drop_tunnel();
         host.threads = threads;
-        host.start(PORT);
+        host.start(PORT).await;
     }
     a.add_peer(&b, Some(b.endpoint()), &[b.overlay]);
     b.add_peer(&a, Some(a.endpoint()), &[a.overlay]);
@@ -110,7 +110,7 @@ async fn single_queue_device_keeps_one_thread() {
     let connection = tcp_connection(&a, &b);
     a.drop_tunnel();
     a.threads = 4;
-    a.start(PORT);
+    a.start(PORT).await;
     a.add_peer(&b, Some(b.endpoint()), &[b.overlay]);
     transfer_both_ways(connection);
     assert_eq!(count_sending_threads(), 2, "one for each host");
@@ -151,15 +151,16 @@ async fn works_when_the_underlay_mtu_is_too_small() {
 async fn learns_the_endpoint_from_a_handshake() {
     let (a, mut b) = tunnel_pair().await;
     b.drop_tunnel();
-    b.start(PORT);
+    b.start(PORT).await;
     b.add_peer(&a, None, &[a.overlay]);
     assert_eq!(b.peer_status(&a).unwrap().endpoint, None);
     block_until(&"the initiation is received", LIMIT, &mut || {
         a.tunnel().start_handshake(&b.public_key()).unwrap();
         b.peer_status(&a).unwrap().endpoint.is_some()
     });
-    block_until(&"the response is received", LIMIT, &mut || {
-        a.peer_status(&b).unwrap().last_handshake.is_some()
+    // Until `a` has the response, it can still send with a session of the dropped tunnel. `b` reports the handshake after `a` has used it.
+    block_until(&"both use the new session", LIMIT, &mut || {
+        b.peer_status(&a).unwrap().last_handshake.is_some()
     });
     echo(&a, &b);
     assert_eq!(b.peer_status(&a).unwrap().endpoint, Some(a.endpoint()));
@@ -172,7 +173,7 @@ async fn follows_a_peer_to_its_new_endpoint() {
     let (mut a, b) = tunnel_pair().await;
     echo(&a, &b);
     a.drop_tunnel();
-    a.start(PORT + 1);
+    a.start(PORT + 1).await;
     a.add_peer(&b, Some(b.endpoint()), &[b.overlay]);
     echo(&a, &b);
     let moved = (a.underlay, PORT + 1).into();
@@ -286,7 +287,7 @@ fn restart(a: &mut TunnelHost, b: &mut TunnelHost, sender: bool, fresh: bool) {
         if fresh {
             restarted.key = PrivateKey::generate().unwrap();
         }
-        restarted.start(PORT);
+        restarted.launch(PORT);
         restarted.add_peer(other, Some(other.endpoint()), &[other.overlay]);
         if fresh {
             other.tunnel().remove_peer(&old).unwrap();
@@ -330,7 +331,7 @@ async fn stages_32_packets_until_the_handshake_completes() {
     let (mut a, mut b) = tunnel_pair().await;
     a.drop_tunnel();
     b.drop_tunnel();
-    a.start(PORT);
+    a.start(PORT).await;
     a.add_peer(&b, Some(b.endpoint()), &[b.overlay]);
     let (client, server) = (a.bind(a.overlay, 0), b.bind(b.overlay, 0));
     client.connect(server.local_addr().unwrap()).unwrap();
@@ -342,7 +343,7 @@ async fn stages_32_packets_until_the_handshake_completes() {
         LIMIT,
         &mut || format!("{:?}", a.tunnel()).contains("no_session: 168"),
     );
-    b.start(PORT);
+    b.start(PORT).await;
     b.add_peer(&a, Some(a.endpoint()), &[a.overlay]);
     block_until(&"there is a session", LIMIT, &mut || {
         a.peer_status(&b).unwrap().last_handshake.is_some()

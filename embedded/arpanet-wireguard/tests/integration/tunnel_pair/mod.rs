@@ -37,7 +37,7 @@ impl TunnelHost {
             threads,
             tunnel: None,
         };
-        host.start(PORT);
+        host.start(PORT).await;
         let overlay = Ipv4Net::new(host.overlay, 24).unwrap();
         host.net.add_address("wg0", overlay).await.unwrap();
         host
@@ -50,7 +50,13 @@ impl TunnelHost {
         socket
     }
 
-    pub(crate) fn start(&mut self, port: u16) {
+    /// Launches the tunnel, and waits until its device carries packets. The kernel drops them for a moment after the device is opened.
+    pub(crate) async fn start(&mut self, port: u16) {
+        self.launch(port);
+        self.net.wait_for_carrier("wg0", LIMIT).await.unwrap();
+    }
+
+    pub(crate) fn launch(&mut self, port: u16) {
         let launch = || {
             let bind = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port));
             let namespace = self.net.namespace();

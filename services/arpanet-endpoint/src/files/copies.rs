@@ -17,14 +17,14 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Original;
-use super::originals::{Originals, ReadFiles, ReadRequest};
+use super::originals::{self, ReadFiles, ReadRequest};
 use super::tree::Tree;
 use crate::docker::{Container, ContainerKey, ContainerKeyBuf, labels};
 use crate::error::{Error, Fault, Result};
 use crate::inventory::{COPIES_DIRECTORY, Claims, Inventories};
 use crate::model::Capability;
 pub(crate) use crate::model::CopiedFiles;
-use crate::transport::{Engine, Selection, Site, peer_requests};
+use crate::transport::{Engine, Recent, Selection, Site, peer_requests};
 
 peer_requests! {
     /// Creates or updates the copies of a container. With `pending`, the container does not exist yet. If it `starts`, they follow changed links.
@@ -46,7 +46,8 @@ pub(crate) struct Copies {
     /// The containers that are being created, and since when.
     pending: Mutex<BTreeMap<ContainerKeyBuf, Instant>>,
     added: Notify,
-    pub(super) originals: Originals,
+    /// The originals of this node that have a copy, or will get one.
+    pub(super) offered: Recent<Original>,
 }
 
 impl Copies {
@@ -57,7 +58,7 @@ impl Copies {
             states: Mutex::default(),
             pending: Mutex::default(),
             added: Notify::new(),
-            originals: Originals::default(),
+            offered: Recent::new(originals::VALID_TIME),
         });
         copies.site.spawn(follow(Arc::clone(&copies), inventories));
         copies
@@ -105,7 +106,7 @@ pub(crate) fn directory(site: &Site) -> PathBuf {
 
 /// Creates the copies for a new container on its node. [`settle`] must follow.
 pub(crate) async fn provide(copies: &Copies, target: &Engine, files: &CopiedFiles) -> Result<()> {
-    copies.originals.offer(&files.originals);
+    copies.offer(files);
     let copied = target.ask(CopyFiles::with(true, true, files)).await;
     // Clients would read the status 404 as a missing image, so each error becomes an internal one.
     copied.map_err(|error| error.with_fault(Fault::Internal))
@@ -141,24 +142,20 @@ pub(crate) async fn refresh_on(
 
 /// Handles [`CopyFiles`].
 pub(crate) async fn update_on_request(copies: &Copies, request: CopyFiles) -> Result<()> {
-    let CopyFiles {
-        pending,
-        starts,
-        files,
-    } = request;
+    let files = &request.files;
     if !files.has_valid_id() {
         return Err(Error::invalid("the id of the copies is invalid"));
     }
-    match pending {
+    match request.pending {
         true => copies.expect(&files.id),
         false => drop(copies.pending.lock().remove(&files.id)),
     }
-    let refreshed = refresh(copies, &files, |pins| {
-        if starts {
-            *pins = Pins::default()
+    let reset_at_start = |pins: &mut Pins| {
+        if request.starts {
+            *pins = Pins::default();
         }
-    })
-    .await;
+    };
+    let refreshed = refresh(copies, files, reset_at_start).await;
     copies.added.notify_one();
     refreshed
 }
@@ -183,18 +180,13 @@ async fn refresh(
     prepare(&mut pins);
     for (index, original) in files.originals.iter().enumerate() {
         let copy = files.path(&directory(&copies.site), index);
-        let (version, location) = (
-            state.versions.entry(index).or_default(),
-            pins.locations.entry(index).or_default(),
-        );
+        let version = state.versions.entry(index).or_default();
+        let location = pins.locations.entry(index).or_default();
         result = result.and(update(&copies.site, source, original, copy, version, location).await);
     }
     // A power cut can lose the file, but also ends the run to which it applies.
-    if pins == earlier
-        || tokio::fs::write(path, json!(pins).to_string())
-            .await
-            .is_ok()
-    {
+    let text = json!(pins).to_string();
+    if pins == earlier || tokio::fs::write(path, text).await.is_ok() {
         state.pins = Some(pins);
     }
     let error = result.clone().err();

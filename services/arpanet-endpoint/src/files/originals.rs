@@ -1,21 +1,17 @@
 //! Sends the files of this node to those that have copies of them, and no other files.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::blocking::run_blocking;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
 use super::Original;
 use super::copies::{CopiedFiles, Copies};
-use super::tree;
-use super::tree::{ReadError, Tree};
+use super::tree::{self, ReadError, Tree};
 use crate::docker::labels;
 use crate::error::{Error, Fault, Result};
-use crate::transport::{Selection, Site, peer_requests};
+use crate::transport::{Node, Selection, peer_requests};
 
 peer_requests! {
     /// Returns an original, or `None` if it still has the version in the request, or no longer the location.
@@ -23,60 +19,34 @@ peer_requests! {
 }
 
 /// How long an original is served before the engines are asked again for its copies.
-const VALID_TIME: Duration = Duration::from_secs(600);
+pub(super) const VALID_TIME: Duration = Duration::from_secs(600);
 
-/// The originals that have a copy, or will get one, and since when that is known.
-#[derive(Debug, Default)]
-pub(crate) struct Originals(Mutex<BTreeMap<Original, Instant>>);
-
-impl Originals {
-    pub(super) fn offer(&self, originals: &[Original]) {
-        let mut all = self.0.lock();
-        all.retain(|_, since| since.elapsed() < VALID_TIME);
-        all.extend(
-            originals
-                .iter()
-                .map(|original| (original.clone(), Instant::now())),
-        );
-    }
-
-    fn has(&self, original: &Original) -> bool {
-        self.0
-            .lock()
-            .get(original)
-            .is_some_and(|since| since.elapsed() < VALID_TIME)
+impl Copies {
+    /// Lets other nodes read the originals of these copies for [`VALID_TIME`].
+    pub(super) fn offer(&self, files: &CopiedFiles) {
+        for original in &files.originals {
+            self.offered.insert(original.clone(), ());
+        }
     }
 
     /// Fails unless a container mounts a copy of an original. Only the engine of `holder` is asked, or else all.
-    async fn check(
-        &self,
-        site: &Site,
-        original: &Original,
-        holder: Option<NodeAddr>,
-    ) -> Result<()> {
-        if self.has(original) {
+    async fn check_offered(&self, original: &Original, holder: Option<NodeAddr>) -> Result<()> {
+        if self.offered.get(original).is_some() {
             return Ok(());
         }
-        let nodes = site
-            .nodes()
-            .select(|node| holder.is_none_or(|own| own == node.address));
-        for (engine, list) in nodes
-            .list(Selection::Labels(&[labels::FILES.to_owned()]))
-            .await?
-            .found
-        {
+        let is_asked = |node: &Node| holder.is_none_or(|own| own == node.address);
+        let nodes = self.site.nodes().select(is_asked);
+        let selection = Selection::Labels(&[labels::FILES.to_owned()]);
+        for (engine, list) in nodes.list(selection).await?.found {
             let directory = nodes.info(engine.node).and_then(|info| info.files.as_ref());
-            let all = list
-                .iter()
-                .filter_map(|container| CopiedFiles::of(container, directory?));
-            for files in all.filter(|files| files.source == site.local.node) {
-                self.offer(&files.originals);
+            let copies_of = |container| CopiedFiles::of(container, directory?);
+            let all = list.iter().filter_map(copies_of);
+            for files in all.filter(|files| files.source == self.site.local.node) {
+                self.offer(&files);
             }
         }
-        let message = || format!("no container has a copy of {}", original.path.display());
-        self.has(original)
-            .then_some(())
-            .ok_or_else(|| Error::not_found(message()))
+        let message = format!("no container has a copy of {}", original.path.display());
+        self.offered.get(original).ok_or(Error::not_found(message))
     }
 }
 
@@ -87,7 +57,6 @@ pub(crate) struct ReadRequest {
     #[serde(default)]
     pub(super) location: String,
     /// The node with the copy. `None` from version 0.1.3.
-    #[serde(default)]
     pub(super) node: Option<NodeAddr>,
 }
 
@@ -95,20 +64,10 @@ pub(crate) struct ReadRequest {
 ///
 /// # Errors
 /// A conflict if the original can no longer be copied, and [`Fault::NotFound`] if it is missing or changing, or has no copy.
-pub(crate) async fn read(
-    Copies {
-        site, originals, ..
-    }: &Copies,
-    wanted: ReadRequest,
-) -> Result<Option<Tree>> {
-    let ReadRequest {
-        original,
-        version,
-        location: pinned,
-        node,
-    } = wanted;
-    originals.check(site, &original, node).await?;
-    let root = site.host.root().await;
+pub(crate) async fn read(copies: &Copies, wanted: ReadRequest) -> Result<Option<Tree>> {
+    let (original, version, pinned) = (wanted.original, wanted.version, wanted.location);
+    copies.check_offered(&original, wanted.node).await?;
+    let root = copies.site.host.root().await;
     let root = root.ok_or_else(|| Error::unavailable("the Docker engine does not respond"))?;
     let path = original.path.display().to_string();
     let read = move || {

@@ -80,7 +80,6 @@ pub(crate) struct LocalImage {
     pub(crate) content: Content,
     /// The inherited origin, or else the image's own identity. Nodes of earlier versions do not
     /// send this field.
-    #[serde(default)]
     pub(crate) origin: Option<Origin>,
     /// Whether the origin was inherited from another node.
     #[serde(default)]
@@ -169,7 +168,7 @@ pub(crate) async fn inspect(catalog: &ImageCatalog, name: &str) -> Result<LocalI
     let mut other_ids = table.local_ids(&identity.id);
     other_ids.retain(|id| *id != local_id);
     let has_credentials = |digest: &String| catalog.credentials.get(digest).is_some();
-    catalog.reservations.add(local_id);
+    catalog.reservations.insert(local_id.to_owned(), ());
     Ok(LocalImage {
         is_made_copy: table.copies.contains_key(local_id),
         local_id: local_id.to_owned(),
@@ -260,12 +259,8 @@ pub(crate) async fn on_event(catalog: &ImageCatalog, event: Option<&Value>) {
         let time = event["timeNano"].as_u64().unwrap_or_default();
         // The events of a copy precede the note of its arrival, except those of its tags.
         let local_id = image["Id"].text();
-        if action != "tag"
-            && table
-                .copies
-                .get(local_id)
-                .is_some_and(|copy| time > copy.arrived)
-        {
+        let copy = table.copies.get(local_id);
+        if action != "tag" && copy.is_some_and(|copy| time > copy.arrived) {
             table.copies.remove(local_id);
         }
         let before = table.tags.get(&name).cloned();
@@ -359,8 +354,9 @@ pub(crate) async fn compare(catalog: &ImageCatalog, wanted: &Content) -> Result<
         let shared = pairs.take_while(|(layer, wanted)| layer == wanted).count();
         overlap.layers = overlap.layers.max(shared);
         if content == *wanted && content.is_known() {
-            catalog.reservations.add(image["Id"].text());
-            overlap.equal_id = Some(image["Id"].text().to_owned());
+            let id = image["Id"].text().to_owned();
+            catalog.reservations.insert(id.clone(), ());
+            overlap.equal_id = Some(id);
             break;
         }
     }

@@ -2,11 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use super::local::LocalImage;
 use super::tags::{Tag, Tagging, is_digest, normalize};
@@ -16,7 +16,7 @@ use crate::decisions::survey::ImageFacts;
 use crate::error::{Error, Result};
 use crate::transport::{Engine, Node};
 
-const RECALL_TIME: Duration = Duration::from_secs(10);
+pub(super) const RECALL_TIME: Duration = Duration::from_secs(10);
 
 /// An image on one engine. The original also counts as a copy.
 #[derive(Debug, Clone)]
@@ -111,23 +111,15 @@ impl ClusterImage {
     }
 }
 
-/// The results of the last lookups by their names. The creations of a deploy would otherwise each ask all nodes.
-#[derive(Debug, Default)]
-pub(super) struct RecentLookups(Mutex<BTreeMap<String, (Instant, ClusterImage)>>);
-
 impl ImageCatalog {
     /// Returns the result of a recent lookup, if that has found the image with this id, and all nodes still respond.
     ///
     /// A node can have lost its copy since. So a caller must [`resolve`] the name after a failure.
     pub(crate) fn recall(&self, name: &str, id: &str) -> Option<ClusterImage> {
-        let (recent, nodes) = (self.recent.0.lock(), self.site.nodes());
-        let (time, image) = recent.get(name)?;
+        let (image, nodes) = (self.recent.get(name)??, self.site.nodes());
         let responds = |node: &Node| node.engine.is_some() && node.is(|info| info.responds());
-        let is_current = time.elapsed() < RECALL_TIME
-            && nodes
-                .iter()
-                .filter(|node| node.info().is_some())
-                .all(responds);
+        let mut serving = nodes.iter().filter(|node| node.info().is_some());
+        let is_current = serving.all(responds);
         (is_current && image.latest.id == id && image.unreachable.is_empty()).then(|| image.copy())
     }
 }
@@ -135,13 +127,8 @@ impl ImageCatalog {
 /// Looks up a name on all engines. Returns `None` if no reachable engine has the image.
 pub(crate) async fn resolve(catalog: &ImageCatalog, name: &str) -> Result<Option<ClusterImage>> {
     let image = look_up(catalog, name).await?;
-    let mut recent = catalog.recent.0.lock();
-    recent.retain(|other, (time, _)| other != name && time.elapsed() < RECALL_TIME);
-    recent.extend(
-        image
-            .iter()
-            .map(|image| (name.to_owned(), (Instant::now(), image.copy()))),
-    );
+    let copy = image.as_ref().map(|image| Arc::new(image.copy()));
+    catalog.recent.insert(name.to_owned(), copy);
     Ok(image)
 }
 

@@ -2,20 +2,17 @@
 //!
 //! An image stops being such a copy when a user builds, pulls, loads or tags it on this engine.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
 use super::{ImageCatalog, NoteCopy};
 use crate::docker::labels;
 use crate::transport::Engine;
 
 /// A client can rely on a lookup for this time, until its container exists.
-const RESERVATION_TIME: Duration = Duration::from_secs(15);
+pub(super) const RESERVATION_TIME: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MadeCopy {
@@ -27,19 +24,10 @@ pub(crate) struct MadeCopy {
     pub(crate) was_used: bool,
 }
 
-/// The times at which other nodes have last learned that this engine has an image, by its id there.
-#[derive(Debug, Default)]
-pub(crate) struct Reservations(Mutex<BTreeMap<String, Instant>>);
-
-impl Reservations {
-    pub(super) fn add(&self, local_id: &str) {
-        let mut all = self.0.lock();
-        all.retain(|_, time| time.elapsed() < RESERVATION_TIME);
-        all.insert(local_id.to_owned(), Instant::now());
-    }
-
-    pub(crate) fn contains(&self, local_id: &str) -> bool {
-        (self.0.lock().get(local_id)).is_some_and(|time| time.elapsed() < RESERVATION_TIME)
+impl ImageCatalog {
+    /// Whether another node has recently learned that this engine has the image with this local id.
+    pub(crate) fn is_reserved(&self, local_id: &str) -> bool {
+        self.reservations.get(local_id).is_some()
     }
 }
 
@@ -53,7 +41,7 @@ pub(crate) async fn note(catalog: &ImageCatalog, NoteCopy { image, original }: N
     let mut table = catalog.tags.lock().await;
     // A copy arrives without a tag.
     if table.tags.values().all(|tag| tag.local_id != image) {
-        catalog.reservations.add(&image);
+        catalog.reservations.insert(image.clone(), ());
         let copy = MadeCopy {
             original,
             arrived: labels::now(),

@@ -36,12 +36,11 @@ use serde_json::Value;
 
 use self::export::Exports;
 use self::local::{Content, LocalImage, NewTag, Overlap};
-use self::lookup::RecentLookups;
 use self::origin::{Identity, Inheritance, LocalNames};
 use self::registry::Credentials;
 use self::tags::{Tag, Tags};
 use self::transfer::ImageSendRequest;
-use crate::transport::{Site, Streamed, peer_requests};
+use crate::transport::{Recent, Site, Streamed, peer_requests};
 
 pub(crate) use self::lookup::{ClusterImage, ImageCopy, missing_image, require, resolve};
 
@@ -74,9 +73,11 @@ peer_requests! {
 pub(crate) struct ImageCatalog {
     pub(crate) site: Arc<Site>,
     pub(crate) tags: Tags,
-    pub(crate) reservations: made::Reservations,
+    /// The local ids of the images that other nodes have looked up.
+    reservations: Recent<String>,
     exports: Exports,
-    recent: RecentLookups,
+    /// The results of the last lookups by their names. The creations of a deploy would otherwise each ask all nodes.
+    recent: Recent<String, Option<Arc<ClusterImage>>>,
     credentials: Credentials,
     /// Each connection of a build has a clone of the inner value; see [`holds`].
     builds: tokio::sync::Mutex<Arc<()>>,
@@ -86,9 +87,9 @@ impl ImageCatalog {
     pub(crate) async fn open(site: Arc<Site>) -> arpanet_core::Result<Arc<Self>> {
         let catalog = Arc::new(Self {
             tags: Tags::open(site.config.state_dir.join("endpoint-tags.json")).await?,
-            reservations: made::Reservations::default(),
+            reservations: Recent::new(made::RESERVATION_TIME),
             exports: Exports::default(),
-            recent: RecentLookups::default(),
+            recent: Recent::new(lookup::RECALL_TIME),
             credentials: Credentials::default(),
             builds: Default::default(),
             site,

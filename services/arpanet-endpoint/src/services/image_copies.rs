@@ -66,7 +66,7 @@ impl Duty for ImageCopies {
                 .is_none_or(|time| time.elapsed() >= RETRY_INTERVAL);
             if may_retry
                 && is_obsolete(&table, id, unused.since.elapsed())
-                && !catalog.reservations.contains(id)
+                && !catalog.is_reserved(id)
             {
                 unused.attempted = Some(Instant::now());
                 if let Err(error) = remove(services, id).await {
@@ -126,10 +126,7 @@ async fn remove(services: &Services, id: &str) -> Result<()> {
     let image = engine.image(id).await.unless(Fault::NotFound)?;
     let names = image.iter().flat_map(tags_of).collect::<Vec<_>>();
     let is_checked = |name: &String| tags.iter().any(|(checked, _)| *checked == name);
-    if !table.copies.contains_key(id)
-        || catalog.reservations.contains(id)
-        || !names.iter().all(is_checked)
-    {
+    if !table.copies.contains_key(id) || catalog.is_reserved(id) || !names.iter().all(is_checked) {
         return Ok(());
     }
     // An engine removes an image with several tags only by these.

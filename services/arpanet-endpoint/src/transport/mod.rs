@@ -14,6 +14,7 @@ pub(crate) mod peer;
 mod pool;
 pub(crate) mod proxy;
 
+mod recent;
 mod reports;
 mod request;
 pub(crate) mod requests;
@@ -34,6 +35,7 @@ pub(crate) use self::nodes::{Node, Nodes};
 pub(crate) use self::operations::{CALL_TIMEOUT, RemovalOptions, Selection, Verb};
 pub(crate) use self::peer::{Call, Change, Reply, Streamed, peer_requests};
 pub(crate) use self::pool::{Route, TUNNEL_PATH};
+pub(crate) use self::recent::Recent;
 pub(crate) use self::reports::Reporter;
 pub(crate) use self::request::{ClientConnection, Request};
 pub(crate) use self::response::{Body, BodySender, JsonLines, PartWriter, Response};

@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::disk::{LocalVolume, Staging, discard_staged, users};
-use crate::docker::{Container, labels};
+use crate::docker::{Container, is_name, labels};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::{Inventories, Owner};
 use crate::keepers;
@@ -50,9 +50,7 @@ pub struct VolumeExport {
 }
 
 fn check_name(name: &str) -> Result<()> {
-    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "_.-".contains(letter);
-    let starts_well = name.starts_with(|letter: char| letter.is_ascii_alphanumeric());
-    if (2..=255).contains(&name.len()) && starts_well && name.chars().all(is_allowed) {
+    if (2..=255).contains(&name.len()) && is_name(name) {
         return Ok(());
     }
     Err(Error::invalid(format!("{name:?} is not the name of a volume")).with_hint(LIST_HINT))

@@ -26,6 +26,12 @@ pub use self::volume::{PENDING_SUFFIX, Volume};
 /// The name of the network driver of arpanet2, and of its IPAM driver.
 pub const NETWORK_DRIVER: &str = "arpanet";
 
+/// Whether a text has only the characters that Docker allows in the name of a container or a volume.
+pub fn is_name(text: &str) -> bool {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "_.-".contains(letter);
+    text.starts_with(|first: char| first.is_ascii_alphanumeric()) && text.chars().all(is_allowed)
+}
+
 /// Whether a signal, given by its name or its number, ends a container. Other signals usually make a server reload. The default is SIGKILL.
 pub fn is_stop_signal(signal: &str) -> bool {
     let signal = signal.to_uppercase();

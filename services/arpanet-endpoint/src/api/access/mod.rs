@@ -6,6 +6,7 @@ use arpanet_core::label;
 use hyper::header::UPGRADE;
 
 use self::view::View;
+use crate::docker::is_name;
 use crate::error::{Error, Fault, Result};
 use crate::model::Access;
 use crate::transport::{PEER_PREFIX, Request};
@@ -65,9 +66,8 @@ pub(crate) fn decide(access: Access, request: &Request) -> Result<Grant> {
             None => Grant::Docker,
         });
     }
-    let (name, forbidden) = (label::SOCKET, |message: String| {
-        Error::new(Fault::Other(403), message)
-    });
+    let name = label::SOCKET;
+    let forbidden = |message: String| Error::new(Fault::Other(403), message);
     if !access.is_restricted() {
         return Err(forbidden(format!(
             "{method} {path} is not part of Docker's API, and this socket does not serve it"
@@ -100,12 +100,6 @@ fn revealing_filter(request: &Request) -> Option<String> {
 
 /// Returns `None` unless a restricted kind can have the request. Many other routes use `GET`, too, and return files or secrets.
 fn view_of(request: &Request) -> Option<View> {
-    let is_name = |name: &str| {
-        name.starts_with(|first: char| first.is_ascii_alphanumeric())
-            && name
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
-    };
     if request.headers.contains_key(UPGRADE) {
         return None;
     }

@@ -35,6 +35,11 @@ const fn only(whole: &'static str) -> Shape {
     }
 }
 
+/// Returns a shape that shows no field whole.
+const fn within(partial: &'static [(&'static str, Shape)]) -> Shape {
+    Shape { whole: "", partial }
+}
+
 /// The names of the fields whose keys are labels.
 const LABEL_FIELDS: [&str; 2] = ["Labels", "Attributes"];
 
@@ -52,40 +57,21 @@ const EVENT: Shape = Shape {
 };
 const IMAGE: Shape =
     only("Id ParentId RepoTags RepoDigests Created Size SharedSize VirtualSize Labels Containers");
+const IPAM: Shape = Shape {
+    whole: "Driver",
+    partial: &[("Config", only("Subnet IPRange Gateway"))],
+};
+const ATTACHMENT: Shape = only("Name EndpointID MacAddress IPv4Address IPv6Address");
 const NETWORK: Shape = Shape {
     whole: "Name Id Created Scope Driver EnableIPv4 EnableIPv6 Internal Attachable Ingress ConfigOnly Labels",
-    partial: &[
-        (
-            "IPAM",
-            Shape {
-                whole: "Driver",
-                partial: &[("Config", only("Subnet IPRange Gateway"))],
-            },
-        ),
-        (
-            "Containers",
-            Shape {
-                whole: "",
-                partial: &[(
-                    "*",
-                    only("Name EndpointID MacAddress IPv4Address IPv6Address"),
-                )],
-            },
-        ),
-    ],
+    partial: &[("IPAM", IPAM), ("Containers", within(&[("*", ATTACHMENT)]))],
 };
 const ENDPOINT: Shape = only(
     "Aliases DNSNames NetworkID EndpointID MacAddress Gateway IPAddress IPPrefixLen IPv6Gateway GlobalIPv6Address GlobalIPv6PrefixLen",
 );
 const NETWORK_SETTINGS: Shape = Shape {
     whole: "Ports IPAddress IPPrefixLen Gateway MacAddress",
-    partial: &[(
-        "Networks",
-        Shape {
-            whole: "",
-            partial: &[("*", ENDPOINT)],
-        },
-    )],
+    partial: &[("Networks", within(&[("*", ENDPOINT)]))],
 };
 const HEALTH: Shape = only("Status FailingStreak");
 const LISTED: Shape = Shape {
@@ -210,17 +196,13 @@ impl Shape {
 
     /// Returns whether the field stays. A hidden list stays as an empty one, because clients iterate over it without a check.
     fn apply_to_field(&self, name: &str, field: &mut Value) -> bool {
-        if let Some((_, shape)) = self
-            .partial
-            .iter()
-            .find(|(own, _)| [name, "*"].contains(own))
-        {
+        let mut partial = self.partial.iter();
+        if let Some((_, shape)) = partial.find(|(own, _)| [name, "*"].contains(own)) {
             shape.apply(field);
         } else if !self.whole.split_whitespace().any(|own| own == name) {
             return field.as_array_mut().map(Vec::clear).is_some();
-        } else if let Some(all) = field
-            .as_object_mut()
-            .filter(|_| LABEL_FIELDS.contains(&name))
+        } else if let Value::Object(all) = field
+            && LABEL_FIELDS.contains(&name)
         {
             all.retain(|name, _| shows_label(name));
         }

@@ -1,4 +1,6 @@
 //! Reads a file or directory of a project, and writes its copy. All functions block.
+//!
+//! Unlike the content of a volume, a tree is no tar archive: it travels as JSON, and its copy is updated while containers mount it.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -16,8 +18,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
-use crate::model::Original;
-use crate::model::stable_hash;
+use crate::model::{Original, stable_hash};
 
 /// The limits of one mount. Directories and links count as files.
 const MAX_FILES: usize = 1_000;

@@ -1,4 +1,6 @@
 //! A pool of HTTP connections to one server, which are reused for further requests.
+//!
+//! The client of `hyper-util` is not used. It cannot close its idle connections, and repeats no read that a broken one has lost.
 
 use std::io;
 use std::sync::Arc;

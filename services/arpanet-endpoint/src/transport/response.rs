@@ -128,7 +128,7 @@ pub(crate) async fn check_status(response: Response) -> Result<Response> {
     Err(typed.unwrap_or_else(|_| Error::new(Fault::from_status(status), message)))
 }
 
-/// Reads a stream with one JSON value per line.
+/// Reads a stream with one JSON value per line. `LinesCodec` of `tokio-util` is not used, because it fails at a line that is not UTF-8.
 #[derive(Debug)]
 pub(crate) struct JsonLines {
     body: Body,

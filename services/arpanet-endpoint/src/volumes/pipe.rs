@@ -2,6 +2,7 @@
 //!
 //! In a simulation, a blocking thread of the runtime stops the clock while it waits for the
 //! network. With a separate thread, the runtime's threads wait only for the disk.
+//! `SyncIoBridge` of `tokio-util` is not used, because the clock would then advance while the thread works.
 
 use std::io::{self, BufRead, BufWriter, Read};
 use std::sync::mpsc::{Receiver, TrySendError, sync_channel};

@@ -1,4 +1,6 @@
 //! Reads a directory tree, in the order of its names. Sockets are left out, and so are files that disappear meanwhile.
+//!
+//! The crate `walkdir` is not used. It opens files by their whole paths, in which a container can replace a directory by a link.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -9,8 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::copies::{self, CopiedFiles, Copies};
 use super::survey;
-use super::tree;
-use super::tree::Tree;
+use super::tree::{self, Tree};
 use super::{Original, Readiness};
 use crate::docker::{Container, ContainerKey};
 use crate::error::{Error, Result};

@@ -6,8 +6,7 @@ use arpanet_core::NodeAddr;
 use futures_util::future::join_all;
 
 use crate::docker::Mount;
-use crate::model::PathLocation;
-use crate::model::UsedPath;
+use crate::model::{PathLocation, UsedPath};
 use crate::transport::{Node, Site, peer_requests};
 
 peer_requests! {

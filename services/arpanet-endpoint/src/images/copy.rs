@@ -4,7 +4,7 @@ use super::local::{self, Overlap};
 use super::lookup::{ClusterImage, ClusterTags, ImageCopy, is_same, resolve};
 use super::tags::is_digest;
 use super::transfer::{ImageSendRequest, Report};
-use super::{Compare, ImageCatalog, InspectImage, SendImage, made, origin, registry};
+use super::{Compare, ImageCatalog, InspectImage, SendImage, made, origin};
 use crate::error::{Error, Fault, Result};
 use crate::transport::{ClusterLock, Engine, JsonLines};
 
@@ -121,12 +121,8 @@ pub(crate) async fn copy(
             // In the containerd store, a further variant joins an image that the engine has.
             if delivered.bytes > 0 && image.local_on(target.node).is_none() {
                 let original = image.copies.iter().find(|copy| !copy.local.is_made_copy);
-                made::note_on(
-                    target,
-                    &delivered.local_id,
-                    original.map(|copy| copy.engine.node),
-                )
-                .await;
+                let original = original.map(|copy| copy.engine.node);
+                made::note_on(target, &delivered.local_id, original).await;
             }
             (Some(lock), delivered)
         }
@@ -184,7 +180,7 @@ impl Delivery<'_> {
                 Err(error) => failure = Some(self.copy_failed(error)),
             }
         }
-        match (registry::pull(self).await, failure) {
+        match (self.pull().await, failure) {
             (Ok(Some(pulled)), _) => Ok(pulled),
             (_, Some(failure)) => Err(failure),
             (Ok(None), None) => Err(Error::conflict(format!(

@@ -10,6 +10,7 @@ use std::time::Duration;
 use arpanet_core::NodeAddr;
 use arpanet_core::runtime::RegistryCredentials;
 use hyper::header::HeaderValue;
+use itertools::Itertools;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -94,22 +95,16 @@ impl ImageCatalog {
         let Ok(header) = HeaderValue::try_from(credentials.to_docker_header()) else {
             return;
         };
-        let is_accepted = async || {
+        let (engine, stored) = (&self.site.local, self.credentials.get(name));
+        if stored.is_some_and(|stored| stored != header) {
             let mut request = look_up_request(name);
             request.headers.insert(AUTH_HEADER, header.clone());
-            let engine = &self.site.local;
-            engine
-                .within(REGISTRY_TIMEOUT, engine.json(request))
-                .await
-                .is_ok()
-        };
-        let replaces = self
-            .credentials
-            .get(name)
-            .is_some_and(|stored| stored != header);
-        if !replaces || is_accepted().await {
-            self.credentials.insert(name, header);
+            let accepted = engine.within(REGISTRY_TIMEOUT, engine.json(request)).await;
+            if accepted.is_err() {
+                return;
+            }
         }
+        self.credentials.insert(name, header);
     }
 
     /// Sends a request to the engine of a node, with the credentials that this node has for an image.
@@ -124,47 +119,41 @@ impl ImageCatalog {
     }
 }
 
-/// Pulls the variant for an architecture, and returns its id and size on the target. Returns `None` if the registry has no such variant.
-pub(super) async fn pull(delivery: &Delivery<'_>) -> Result<Option<Delivered>> {
-    let (image, local) = (delivery.image, &delivery.catalog.site.local);
-    let has_credentials = |copy: &&ImageCopy| copy.local.has_credentials;
-    let holders = image.copies.iter().filter(has_credentials);
-    let mut relays = Vec::from_iter(holders.map(|copy| &copy.engine));
-    relays.retain(|engine| engine.node != local.node);
-    relays.push(local);
-    let mut failure = None;
-    for relay in relays {
-        let registry = Registry { relay, delivery };
-        for digest in registry.digests_of(image).await {
-            match registry.pull(digest).await {
-                Err(error) if error.fault != Fault::RegistryTimeout => {
-                    failure.get_or_insert(error);
+/// The target's access to registries. A `relay` is the node whose credentials are used.
+impl Delivery<'_> {
+    /// Pulls the variant, and returns its id and size on the target. Returns `None` if the registry has no such variant.
+    pub(super) async fn pull(&self) -> Result<Option<Delivered>> {
+        let (image, local) = (self.image, &self.catalog.site.local);
+        let has_credentials = |copy: &&ImageCopy| copy.local.has_credentials;
+        let holders = image.copies.iter().filter(has_credentials);
+        let mut relays = Vec::from_iter(holders.map(|copy| &copy.engine));
+        relays.retain(|engine| engine.node != local.node);
+        relays.push(local);
+        let mut failure = None;
+        for relay in relays {
+            for digest in self.digests(relay).await {
+                match self.pull_digest(relay, digest).await {
+                    Err(error) if error.fault != Fault::RegistryTimeout => {
+                        failure.get_or_insert(error);
+                    }
+                    result => return result,
                 }
-                result => return result,
             }
         }
+        failure.map_or(Ok(None), Err)
     }
-    failure.map_or(Ok(None), Err)
-}
 
-/// A target's access to registries.
-struct Registry<'a> {
-    /// The node whose credentials are used.
-    relay: &'a Engine,
-    delivery: &'a Delivery<'a>,
-}
-
-impl Registry<'_> {
     /// Returns the digests to try, in order.
     ///
     /// One variant can be part of several indexes, and the classic store does not record which
     /// index a tag referred to. The index that the registry currently has for the tag then comes
     /// first.
-    async fn digests_of<'a>(&self, image: &'a ClusterImage) -> Vec<&'a str> {
+    async fn digests(&self, relay: &Engine) -> Vec<&str> {
+        let image = self.image;
         let mut digests = image.registry_digests();
         let is_own = |digest: &str| repository(digest) == repository(&image.name);
         if digests.iter().filter(|digest| is_own(digest)).count() > 1
-            && let Ok(current) = self.look_up(&image.name).await
+            && let Ok(current) = self.look_up(relay, &image.name).await
         {
             let current = current["Descriptor"]["digest"].text();
             digests.sort_by_key(|digest| !digest.ends_with(current));
@@ -172,13 +161,12 @@ impl Registry<'_> {
         digests
     }
 
-    async fn pull(&self, digest: &str) -> Result<Option<Delivered>> {
-        let (image, target) = (self.delivery.image, self.delivery.target);
-        let architecture = self.delivery.architecture;
+    async fn pull_digest(&self, relay: &Engine, digest: &str) -> Result<Option<Delivered>> {
+        let (image, target, architecture) = (self.image, self.target, self.architecture);
         // An engine pulls a single-platform image even if the architecture does not match, so the
         // platforms are checked first.
         if !image.is_built_for(architecture) {
-            let listed = self.look_up(digest).await?;
+            let listed = self.look_up(relay, digest).await?;
             let fits = |platform: &Value| platform["architecture"] == architecture;
             let platforms = listed["Platforms"].items();
             let is_unknown = platforms.is_empty() && image.architecture().is_empty();
@@ -187,16 +175,15 @@ impl Registry<'_> {
             }
         }
         let pull = PullImage::with(target.node, digest, image.platform_text());
-        wait_for_end(target, self.relay.relay(pull).await?.response).await?;
+        wait_for_end(target, relay.relay(pull).await?.response).await?;
         let pulled = target.image(digest).await?;
         let local_id = pulled["Id"].text().to_owned();
         let bytes = pulled["Size"].as_u64().unwrap_or_default();
         Ok(Some(Delivered { local_id, bytes }))
     }
 
-    async fn look_up(&self, name: &str) -> Result<Value> {
-        let call = LookUp::with(self.delivery.target.node, name);
-        self.relay.relay(call).await
+    async fn look_up(&self, relay: &Engine, name: &str) -> Result<Value> {
+        relay.relay(LookUp::with(self.target.node, name)).await
     }
 }
 
@@ -216,10 +203,7 @@ impl ClusterImage {
             all.extend(local.registry_digests.iter().filter(is_real));
         }
         all.sort_by_key(|digest| repository(digest) != repository(&self.name));
-        let mut digests = Vec::new();
-        for digest in all.into_iter().map(String::as_str) {
-            digests.extend((is_digest(digest) && !digests.contains(&digest)).then_some(digest));
-        }
-        digests
+        let digests = all.into_iter().map(String::as_str).unique();
+        digests.filter(|digest| is_digest(digest)).collect()
     }
 }

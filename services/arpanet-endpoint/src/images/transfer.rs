@@ -26,7 +26,6 @@ pub(crate) struct ImageSendRequest {
     /// The number of the image's lowest layers that the target has.
     pub(crate) present_layers: usize,
     /// The variant to send, if the containerd store would export another one.
-    #[serde(default)]
     pub(crate) architecture: Option<String>,
 }
 
@@ -59,7 +58,6 @@ pub(crate) enum Report {
         message: String,
         at_target: bool,
         /// `None` from version 0.1.3.
-        #[serde(default)]
         typed: Option<Error>,
     },
 }

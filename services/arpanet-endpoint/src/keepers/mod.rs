@@ -259,27 +259,21 @@ impl Keeper<'_> {
 
     /// Returns whether the keeper can have an image or a volume of its own. The inner error is that of a missing image, which no retry can bring back.
     async fn create(&self) -> Result<Result<bool>> {
-        let settings = match self.image_settings().await {
-            Ok(settings) => settings,
-            Err(error) => return Ok(Err(error)),
+        let settings = match self.image {
+            None => Value::Null,
+            Some(image) => match self.engine.image(image).await {
+                Ok(mut inspected) => inspected["Config"].take(),
+                Err(error) => return Ok(Err(error)),
+            },
         };
-        let has_own_objects = self.image.is_none()
-            || settings["Volumes"]
-                .entries()
-                .any(|(path, _)| !path.starts_with('/'));
+        let is_relative = |(path, _): (&String, _)| !path.starts_with('/');
+        let has_own_objects =
+            self.image.is_none() || settings["Volumes"].entries().any(is_relative);
         self.start(settings).await?;
         Ok(Ok(has_own_objects))
     }
 
-    /// Returns the settings of the image to keep, or null without one.
-    async fn image_settings(&self) -> Result<Value> {
-        let Some(image) = self.image else {
-            return Ok(Value::Null);
-        };
-        Ok(self.engine.image(image).await?["Config"].take())
-    }
-
-    /// Creates and starts the keeper.
+    /// Creates and starts the keeper. `image_settings` is null without an image to keep.
     async fn start(&self, image_settings: Value) -> Result<()> {
         let (engine, name) = (self.engine, &self.name);
         let image = match self.image {

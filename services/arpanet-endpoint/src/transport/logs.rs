@@ -7,7 +7,7 @@ use bytes::{Buf, BytesMut};
 use http_body_util::BodyExt;
 use serde_json::Value;
 
-use super::{Body, Engine, Request};
+use super::{Body, Engine, Request, history};
 use crate::docker::Json;
 use crate::error::Result;
 
@@ -40,14 +40,10 @@ impl Engine {
         if let Some(lines) = options.tail {
             request.query.set("tail", lines);
         }
-        let since = options
-            .since
-            .map(|time| time.duration_since(SystemTime::UNIX_EPOCH));
-        if let Some(Ok(since)) = since {
-            let (seconds, nanoseconds) = (since.as_secs(), since.subsec_nanos());
-            request
-                .query
-                .set("since", format!("{seconds}.{nanoseconds:09}"));
+        if let Some(time) = options.since
+            && let Ok(since) = time.duration_since(SystemTime::UNIX_EPOCH)
+        {
+            request.query.set("since", history::timestamp(since));
         }
         Ok(LogReader {
             engine: self,
@@ -77,25 +73,19 @@ impl LogReader<'_> {
 
 /// Without a terminal, each line has a header with its stream and its length. With one, a line begins with the digits of its time.
 fn take_entry(buffer: &mut BytesMut) -> Option<LogEntry> {
-    let (stream, length) = match *buffer.first()? {
-        kind @ 0..=2 => {
+    let kind = *buffer.first()?;
+    let length = match kind {
+        0..=2 => {
             let length = buffer.get(4..HEADER_BYTES)?.get_u32() as usize;
             buffer.get(..HEADER_BYTES + length)?;
             buffer.advance(HEADER_BYTES);
-            let is_error = kind == 2;
-            (
-                if is_error {
-                    OutputStream::Stderr
-                } else {
-                    OutputStream::Stdout
-                },
-                length,
-            )
+            length
         }
-        _ => (
-            OutputStream::Stdout,
-            buffer.iter().position(|byte| *byte == b'\n')? + 1,
-        ),
+        _ => buffer.iter().position(|byte| *byte == b'\n')? + 1,
+    };
+    let stream = match kind {
+        2 => OutputStream::Stderr,
+        _ => OutputStream::Stdout,
     };
     Some(parse(stream, &buffer.split_to(length)))
 }

@@ -50,7 +50,7 @@ macro_rules! peer_requests {
                 let request = $crate::transport::Request::new(hyper::Method::$method, concat!("/arpanet2/", $path));
                 $(let request = $crate::transport::peer::Parameter::write($field.into(), stringify!($field), request);)*
                 $(let request = request.json($body);)?
-                $crate::transport::Call::new(request, $crate::model::Capability::$since)
+                $crate::transport::Call::new(request, $crate::model::Capability::$since, std::marker::PhantomData)
             }
         }
     )*};
@@ -67,21 +67,11 @@ pub(crate) trait PeerRequest: Sized {
 }
 
 /// A request as its sender has it.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Constructor)]
 pub(crate) struct Call<R> {
     pub(super) request: Request,
     since: Capability,
     reply: PhantomData<fn() -> R>,
-}
-
-impl<R> Call<R> {
-    pub(crate) const fn new(request: Request, since: Capability) -> Self {
-        Self {
-            request,
-            since,
-            reply: PhantomData,
-        }
-    }
 }
 
 impl Engine {

@@ -93,11 +93,7 @@ pub(crate) async fn write(
 }
 
 pub(crate) async fn remove(site: &Site, kind: Stored, id: &str) -> Result<()> {
-    let remove = |path: PathBuf| match path.exists() {
-        true => remove_file_durably(&path),
-        false => Ok(()),
-    };
-    access(site, (kind, id), remove).await
+    access(site, (kind, id), |path| remove_file_durably(&path)).await
 }
 
 pub(crate) async fn contains(site: &Site, kind: Stored, id: &str) -> Result<bool> {

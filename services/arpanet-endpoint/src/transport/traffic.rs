@@ -22,7 +22,6 @@ pub(crate) struct Traffic {
 }
 
 /// Returns the connections between the network namespace of a process and other ones. `None` if they are unknown.
-#[cfg(target_os = "linux")]
 pub(crate) async fn of_process(process: u32) -> Option<Vec<Traffic>> {
     let read = move || {
         let namespace = arpanet_netlink::Namespace::open(format!("/proc/{process}/ns/net")).ok()?;
@@ -38,11 +37,6 @@ pub(crate) async fn of_process(process: u32) -> Option<Vec<Traffic>> {
         since_sent: own.since_sent,
         since_received: own.since_received,
     })))
-}
-
-#[cfg(not(target_os = "linux"))]
-pub(crate) async fn of_process(_: u32) -> Option<Vec<Traffic>> {
-    None
 }
 
 /// Whether the program of a container has a handler for SIGTERM, or waits for that signal. `None` if that is unknown.

@@ -80,12 +80,11 @@ impl Query {
     /// Removes the filters with these names from the query, because engines cannot apply them.
     /// Returns all filters, including the removed ones.
     pub fn take_filters(&mut self, names: &[&str]) -> Filters {
-        let (all, mut remaining) = (self.filters(), self.filters());
-        remaining
-            .0
-            .retain(|name, _| !names.contains(&name.as_str()));
-        if remaining.0.len() < all.0.len() {
-            self.set_filters(&remaining);
+        let all = self.filters();
+        if names.iter().any(|name| all.0.contains_key(*name)) {
+            let mut remaining = all.0.clone();
+            remaining.retain(|name, _| !names.contains(&name.as_str()));
+            self.set_filters(&Filters(remaining));
         }
         all
     }

@@ -20,16 +20,11 @@ pub struct VolumeLocation<L = LinkState> {
 impl<L: Link> VolumeLocation<L> {
     /// Returns the location without the connections to its nodes.
     pub fn snapshot(&self) -> VolumeLocation {
-        let convert = |all: &[(L, Volume)]| {
-            Vec::from_iter(
-                all.iter()
-                    .map(|(link, volume)| (link.state(), volume.clone())),
-            )
-        };
+        let convert = |(link, volume): &(L, Volume)| (link.state(), volume.clone());
         VolumeLocation {
             name: self.name.clone(),
-            copies: convert(&self.copies),
-            requests: convert(&self.requests),
+            copies: self.copies.iter().map(convert).collect(),
+            requests: self.requests.iter().map(convert).collect(),
         }
     }
 
@@ -57,10 +52,8 @@ impl<L: Link> VolumeLocation<L> {
     /// Returns the volume that a node must create, if it is pending or shared. Engines create unknown volumes themselves.
     pub fn missing_on(&self, node: NodeAddr) -> Option<Volume> {
         let (_, model) = self.copies.first().or(self.requests.first())?;
-        let is_missing = self
-            .copies
-            .iter()
-            .all(|(engine, _)| engine.state().node != node);
+        let mut holders = self.copies.iter().map(|(engine, _)| engine.state().node);
+        let is_missing = holders.all(|holder| holder != node);
         is_missing.then(|| model.named(&self.name))
     }
 }

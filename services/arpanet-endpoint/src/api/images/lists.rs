@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
+use itertools::Itertools;
 use serde_json::{Value, json};
 
 use crate::docker::{Json, add_report};
@@ -12,9 +13,8 @@ use crate::images::local::{tags_of, untag};
 use crate::images::lookup::ClusterTags;
 use crate::images::origin::identify_on;
 use crate::images::{ImageCatalog, ImageCopy, require, resolve};
-use crate::transport::Selection;
 use crate::transport::requests::ReleaseKeepers;
-use crate::transport::{Engine, Request, Response, response};
+use crate::transport::{Engine, Request, Response, Selection, response};
 
 /// Lists each image once, without the tags that are outdated.
 pub(super) async fn list(catalog: &ImageCatalog, request: Request) -> Result<Response> {
@@ -134,11 +134,9 @@ pub(super) async fn remove(
         };
         add_report(&mut report, removed);
     }
-    let mut items = Vec::new();
-    for item in report.into_items() {
-        items.extend((!items.contains(&item)).then_some(item));
-    }
-    Ok(response::ok(&items.into()))
+    Ok(response::ok(
+        &report.into_items().into_iter().unique().collect(),
+    ))
 }
 
 /// Prunes the images of all engines.

@@ -11,7 +11,7 @@ use crate::error::{Error, Fault, Result};
 use crate::images::copy::copy;
 use crate::images::{ClusterImage, ImageCatalog, resolve};
 use crate::transport::response::{self, json_line};
-use crate::transport::{Engine, Node, Nodes, Request, Response};
+use crate::transport::{Engine, Node, Request, Response};
 
 /// Copies the image `name` to each `node`. Without that parameter, copies it to all nodes that can
 /// run it. Each line of the response is the progress or the result of one node.
@@ -19,7 +19,10 @@ pub(crate) async fn push(catalog: &Arc<ImageCatalog>, request: Request) -> Resul
     let (name, nodes) = (request.query.get("name"), catalog.site.nodes());
     let mut targets = BTreeMap::new();
     for text in request.query.all("node") {
-        let node = find_node(&nodes, &text.parse()?)?;
+        let wanted: NodeRef = text.parse()?;
+        let node = nodes.iter().find(|node| node.is_named(&wanted.to_string()));
+        let node =
+            node.ok_or_else(|| Error::from(wanted.not_found()).with_fault(Fault::NotFound))?;
         targets.insert(node.address, node.clone());
     }
     let image = resolve(catalog, name).await?.ok_or_else(|| {
@@ -61,11 +64,6 @@ pub(crate) async fn push(catalog: &Arc<ImageCatalog>, request: Request) -> Resul
         }
     });
     Ok(response)
-}
-
-fn find_node<'a>(nodes: &'a Nodes, wanted: &NodeRef) -> Result<&'a Node> {
-    let found = nodes.iter().find(|node| node.is_named(&wanted.to_string()));
-    found.ok_or_else(|| Error::from(wanted.not_found()).with_fault(Fault::NotFound))
 }
 
 fn suitable_engine<'a>(image: &ClusterImage, node: &'a Node) -> Result<&'a Engine> {

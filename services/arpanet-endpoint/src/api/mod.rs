@@ -20,7 +20,6 @@ use hyper::Method;
 
 use self::compose::command::{self, Commands};
 use self::containers::exec::{self, Execs};
-use self::containers::lost::StoppedContainers;
 use crate::error::Result;
 use crate::services::Services;
 use crate::transport::{Request, Response, proxy, response};
@@ -34,7 +33,6 @@ pub(crate) struct DockerApi {
     pub(crate) services: Arc<Services>,
 
     commands: Commands,
-    stopped: StoppedContainers,
     execs: Execs,
 }
 
@@ -52,7 +50,6 @@ impl DockerApi {
         Arc::new(Self {
             commands: Commands::new(Arc::clone(&services.inventories)),
             services,
-            stopped: StoppedContainers::default(),
             execs: Execs::default(),
         })
     }

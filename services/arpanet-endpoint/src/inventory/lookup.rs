@@ -2,51 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use arpanet_core::NodeAddr;
-
 use super::Inventories;
 use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerName, labels};
 use crate::error::{Error, Result};
-use crate::model;
-use crate::model::{AnyContainer, ContainerSummary, NO_PREDECESSOR, Place, split_temporary};
+use crate::model::{self, AnyContainer, ContainerSummary, NO_PREDECESSOR, Place, split_temporary};
 use crate::transport::{Engine, Node, Nodes, Parameters};
-
-/// The length of an id as Docker prints it.
-const SHORT_ID_CHARACTERS: usize = 12;
 
 /// A lost container, with the connection to its node if that is up.
 pub(crate) type LostContainer = model::LostContainer<Engine>;
 
-#[derive(Debug)]
-pub(crate) enum Found {
-    /// The engine's inspection.
-    Live(Engine, Container),
-    Lost(Box<LostContainer>),
-}
-
-impl Found {
-    pub(crate) fn container(&self) -> &(dyn AnyContainer + Sync) {
-        match self {
-            Self::Live(_, inspected) => inspected,
-            Self::Lost(lost) => &lost.summary,
-        }
-    }
-
-    pub(crate) fn node(&self) -> NodeAddr {
-        match self {
-            Self::Live(engine, _) => engine.node,
-            Self::Lost(lost) => lost.node.address,
-        }
-    }
-
-    /// Fails for a lost container.
-    pub(crate) fn into_engine(self) -> Result<Engine> {
-        match self {
-            Self::Live(engine, _) => Ok(engine),
-            Self::Lost(lost) => Err(lost.unreachable()),
-        }
-    }
-}
+/// The result of a lookup, with the connection to the container's node.
+pub(crate) type Found = model::Found<Engine>;
 
 impl Inventories {
     /// Returns the last known containers of a node, except those that were removed since.
@@ -77,9 +43,7 @@ impl Inventories {
 
     /// Returns all containers that a reference can mean. `parameters` are those of the inspections.
     async fn find_all(&self, reference: &str, parameters: &Parameters) -> Result<Vec<Found>> {
-        let (nodes, has_name) = (self.site.nodes(), |known: &ContainerSummary| {
-            known.name == reference
-        });
+        let nodes = self.site.nodes();
         // An id never changes its node, so its requests need not wait for the others.
         if let Some((owner, _)) = nodes.container(ContainerId::new(reference)) {
             let owner = nodes.select(|node| node.address == owner.address);
@@ -87,19 +51,13 @@ impl Inventories {
         }
         // The successor of a known container comes from an endpoint, which announces it.
         let is_temporary = split_temporary(reference).is_some_and(|(predecessor, _)| {
-            NO_PREDECESSOR == predecessor
-                || nodes
-                    .containers()
-                    .any(|known| known.id.starts_with(predecessor))
+            let mut ids = nodes.containers().map(|known| &known.id);
+            NO_PREDECESSOR == predecessor || ids.any(|id| id.starts_with(predecessor))
         });
-        let is_meant = |known: &ContainerSummary| {
-            has_name(known)
-                || (reference.len() >= SHORT_ID_CHARACTERS && known.id.starts_with(reference))
-        };
+        let is_meant = |known: &ContainerSummary| model::means(reference, known);
         if is_temporary || nodes.containers().any(is_meant) {
-            let found = self
-                .find_on(&nodes.holders(is_meant), reference, parameters)
-                .await?;
+            let holders = nodes.holders(is_meant);
+            let found = self.find_on(&holders, reference, parameters).await?;
             if is_temporary || !found.is_empty() {
                 return Ok(found);
             }

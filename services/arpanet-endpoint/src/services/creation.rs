@@ -15,9 +15,9 @@ use crate::decisions::request::ContainerRequest;
 use crate::docker::{Container, ContainerKeyBuf, labels};
 use crate::error::{Error, Fault, Result};
 use crate::files::copies;
-use crate::inventory::{Found, Inventories};
-use crate::model::ServiceId;
+use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Place, Removal};
+use crate::model::{Found, ServiceId};
 use crate::networks;
 use crate::transport::{
     ClusterLock, Engine, Lease, RETRY_INTERVAL, RemovalOptions, Site, retry_if_missing,
@@ -54,8 +54,8 @@ pub(crate) async fn create(services: &Services, request: ContainerRequest) -> Re
         let image = recalled.take();
         let is_recalled = image.is_some();
         let survey = survey::take(services, request, image).await?;
-        let restarting =
-            || (survey.predecessor.as_ref()).filter(|old| can_be_restarting(site, old, since));
+        let predecessor = survey.facts.predecessor.as_ref();
+        let restarting = || predecessor.filter(|old| can_be_restarting(site, old, since));
         let is_absent =
             |old: &Found| matches!(old, Found::Lost(_)) || survey.facts.is_unreachable(old.node());
         if !restarting().is_some_and(is_absent) {
@@ -78,12 +78,7 @@ pub(crate) async fn preview(
     earlier: &mut Vec<Creation>,
 ) -> Result<Plan> {
     let survey = survey::take(services, &Arc::new(request), None).await?;
-    let plan = survey.plan(earlier, &labels::new_key())?;
-    earlier.push(Creation {
-        placed: plan.placed.clone(),
-        completed: None,
-    });
-    Ok(plan)
+    survey.plan(earlier, &labels::new_key())
 }
 
 /// Whether the creation of a successor waits for an agent that can be restarting. A predecessor that counts as lost would be killed.
@@ -131,12 +126,7 @@ async fn place_and_create(
         let mut creations = services.creations.lock();
         let is_recent = |time| Instant::from_std(time).elapsed() < SETTLING_TIME;
         creations.retain(|other| other.completed.is_none_or(is_recent));
-        let plan = survey.plan(&creations, &key)?;
-        creations.push(Creation {
-            placed: plan.placed.clone(),
-            completed: None,
-        });
-        plan
+        survey.plan(&mut creations, &key)?
     };
     let target = survey.nodes.live_engine(plan.placed.node)?;
     let attempt = || apply(services, survey, &plan, lease);
@@ -147,9 +137,9 @@ async fn place_and_create(
     };
     services.creations.lock().retain_mut(|creation| {
         let is_own = creation.placed.key == key;
-        creation.completed = creation
-            .completed
-            .or(is_own.then(|| Instant::now().into_std()));
+        if is_own {
+            creation.completed = Some(Instant::now().into_std());
+        }
         !is_own || created.is_ok()
     });
     if let Some(files) = &plan.files {
@@ -178,6 +168,8 @@ async fn apply(
     }
     // The copies can take minutes. Without the locks, another client could have taken the name or placed a volume meanwhile.
     lease.check()?;
+    let local_image = survey.image.local_on(target.node);
+    let local_image = local_image.filter(|local| local.content == survey.image.latest.content);
     let blueprint = Blueprint {
         purpose: Purpose::Request {
             is_kept: plan.is_kept,
@@ -185,11 +177,7 @@ async fn apply(
         name: &plan.name,
         parameters: &survey.facts.request.parameters,
         settings: &plan.settings,
-        image_id: (survey
-            .image
-            .local_on(target.node)
-            .filter(|local| local.content == survey.image.latest.content))
-        .map(|local| &*local.local_id),
+        image_id: local_image.map(|local| &*local.local_id),
         uploads: &[],
     };
     let create = async {
@@ -205,11 +193,8 @@ async fn apply(
             // An engine that hangs can have created the volumes, which must not exist twice.
             let hangs = target.hangs() && plan.volumes.is_empty();
             if hangs || matches!(error.fault, Fault::Internal | Fault::DiskFull) {
-                survey
-                    .image
-                    .attempts
-                    .lock()
-                    .fail_to_create(target.node, &error);
+                let attempts = &survey.image.attempts;
+                attempts.lock().fail_to_create(target.node, &error);
             }
             return Err(error);
         }

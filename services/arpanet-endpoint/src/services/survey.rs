@@ -12,7 +12,6 @@ use crate::decisions::placed::Creation;
 use crate::decisions::placed::PlacedContainer;
 use crate::decisions::placement::Tie;
 use crate::decisions::request::ContainerRequest;
-use crate::decisions::survey::Predecessor;
 use crate::decisions::survey::{ResolvedTie, Survey};
 use crate::docker::{Container, ContainerKey, ContainerKeyBuf, Status};
 use crate::error::{Fault, Optional, Result};
@@ -22,8 +21,8 @@ use crate::inventory::Found;
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Dependencies};
 use crate::networks::LocalNetwork;
-use crate::transport::Nodes;
 use crate::transport::Selection;
+use crate::transport::{Node, Nodes};
 use crate::volumes::VolumeLocation;
 use crate::volumes::location;
 
@@ -35,17 +34,19 @@ pub(super) struct LiveSurvey {
     pub(super) image: ClusterImage,
     pub(super) mounted_images: BTreeMap<String, ClusterImage>,
     pub(super) volumes: Vec<VolumeLocation>,
-    pub(super) predecessor: Option<Found>,
 }
 
 impl LiveSurvey {
-    /// Calls [`creation::plan`]. The result avoids the nodes that have failed in earlier attempts.
-    pub(super) fn plan(&self, creations: &[Creation], key: &ContainerKey) -> Result<Plan> {
-        let obstacles = self
-            .nodes
-            .iter()
-            .filter_map(|node| Some((node.address, self.image.obstacle(node)?)));
-        creation::plan(&self.facts, &obstacles.collect(), creations, key)
+    /// Calls [`creation::plan`], and adds the container to the `creations`. The result avoids the nodes that have failed in earlier attempts.
+    pub(super) fn plan(&self, creations: &mut Vec<Creation>, key: &ContainerKey) -> Result<Plan> {
+        let obstacle = |node: &Node| Some((node.address, self.image.obstacle(node)?));
+        let obstacles = self.nodes.iter().filter_map(obstacle).collect();
+        let plan = creation::plan(&self.facts, &obstacles, creations, key)?;
+        creations.push(Creation {
+            placed: plan.placed.clone(),
+            completed: None,
+        });
+        Ok(plan)
     }
 }
 
@@ -112,10 +113,7 @@ pub(super) async fn take(
         cluster_networks: site.cluster_networks(&request.dependencies.networks),
         ties,
         former_addresses: former_addresses.unwrap_or_default(),
-        predecessor: predecessor.as_ref().map(|found| match found {
-            Found::Live(engine, inspected) => Predecessor::Live(engine.node, inspected.clone()),
-            Found::Lost(lost) => Predecessor::Lost(Box::new(lost.snapshot())),
-        }),
+        predecessor: predecessor.map(Found::snapshot),
     };
     Ok(LiveSurvey {
         facts,
@@ -123,7 +121,6 @@ pub(super) async fn take(
         image,
         mounted_images,
         volumes,
-        predecessor,
     })
 }
 
@@ -148,13 +145,9 @@ async fn find_placed(
                 PlacedContainer::new(engine.node, listed.key(), listed.name(), listed.labels());
             placed.is_replaced = request.replaces(listed.id());
             placed.is_active = listed.status() != Status::Ended;
-            placed.volumes.extend(
-                known
-                    .get(listed.key())
-                    .into_iter()
-                    .flat_map(|old| old.volumes.clone()),
-            );
-            if !placed.group.is_empty() || known.contains_key(listed.key()) {
+            let summary = known.get(listed.key());
+            placed.volumes = summary.map(|it| it.volumes.clone()).unwrap_or_default();
+            if !placed.group.is_empty() || summary.is_some() {
                 all.insert(placed.key.clone(), placed);
             }
         }

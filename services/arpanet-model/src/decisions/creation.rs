@@ -14,16 +14,13 @@ use super::placement::{Candidate, Needs, Placement, place};
 use super::privileges::{warn_about_address, warn_about_mounts};
 use super::publication::Publication;
 use super::rewrite::Rewrite;
-use super::survey::Predecessor;
 use super::survey::Survey;
 use super::ties::Ties;
 use super::{ownership, workloads};
-use crate::docker::{
-    ContainerIdBuf, ContainerKey, ContainerNameBuf, Settings, Volume, is_anonymous,
-};
+use crate::docker::{ContainerKey, ContainerNameBuf, Settings, Volume, is_anonymous};
 use crate::error::Result;
-use crate::model::CopiedFiles;
 use crate::model::VolumeLocation;
+use crate::model::{CopiedFiles, Found};
 use crate::model::{DataKind, Generation, Order, Stamp, data_of, policy};
 
 #[derive(Debug)]
@@ -42,8 +39,6 @@ pub struct Plan {
     /// Whether all nodes must know its data or itself before the client continues. Otherwise, a failure of its host could hide that,
     /// and the next list of its project could lack it.
     pub is_announced: bool,
-    /// The id of its predecessor, if that is lost and has no data. The client can remove it.
-    pub lost_predecessor: Option<ContainerIdBuf>,
     pub warnings: Vec<String>,
 }
 
@@ -70,7 +65,7 @@ pub fn plan(
     key: &ContainerKey,
 ) -> Result<Plan> {
     let request = &survey.request;
-    let lost_predecessor = check_predecessor(survey)?;
+    check_predecessor(survey)?;
     ownership::check(survey)?;
     check_no_second_writer(survey)?;
     let family = workloads::label_of_original(survey, key)?;
@@ -171,7 +166,6 @@ pub fn plan(
             || has_new_data
             || request.workload().has_derived()
             || !request.project.is_empty(),
-        lost_predecessor,
         warnings: warning.into_iter().chain(data_warning).collect(),
     })
 }
@@ -206,18 +200,21 @@ fn describe_hosts(
     hosts
 }
 
-/// Fails if the predecessor has a duplicate, or is lost with its data. Returns the id of another lost one.
-fn check_predecessor(survey: &Survey) -> Result<Option<ContainerIdBuf>> {
-    if let Some((node, old)) = survey.live_predecessor() {
-        duplicates::check_unique(&survey.applications, &survey.nodes, node, old.name())?;
-    }
-    let Some(Predecessor::Lost(lost)) = &survey.predecessor else {
-        return Ok(None);
-    };
-    let is_given_up = survey.request.is_disposable() && lost.summary.has_only_anonymous_volumes();
-    match (lost.summary.data.is_none() || is_given_up) && !lost.is_on_hidden_node() {
-        true => Ok(Some(lost.summary.id.clone())),
-        false => Err(lost.unreachable()),
+/// Fails if the predecessor has a duplicate, or is lost with its data.
+fn check_predecessor(survey: &Survey) -> Result<()> {
+    match &survey.predecessor {
+        Some(Found::Live(link, old)) => {
+            duplicates::check_unique(&survey.applications, &survey.nodes, link.node, old.name())
+        }
+        Some(Found::Lost(lost)) => {
+            let old = &lost.summary;
+            let is_given_up = survey.request.is_disposable() && old.has_only_anonymous_volumes();
+            match (old.data.is_none() || is_given_up) && !lost.is_on_hidden_node() {
+                true => Ok(()),
+                false => Err(lost.unreachable()),
+            }
+        }
+        None => Ok(()),
     }
 }
 

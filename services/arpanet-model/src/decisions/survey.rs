@@ -17,7 +17,7 @@ use super::placement::Tie;
 use super::request::ContainerRequest;
 use crate::docker::{Container, ContainerKeyBuf};
 use crate::docker::{Json, Mount, Settings, mounts};
-use crate::model::LostContainer;
+use crate::model::Found;
 use crate::model::PathLocation;
 use crate::model::Removals;
 use crate::model::VolumeLocation;
@@ -30,14 +30,6 @@ pub struct ResolvedTie {
     pub tie: Tie,
     /// The end of "… runs on NODE, because it". `None` if the tie needs no warning.
     pub cause: Option<String>,
-}
-
-/// The container that a new one replaces.
-#[derive(Debug)]
-pub enum Predecessor {
-    /// The node and its inspection.
-    Live(NodeAddr, Container),
-    Lost(Box<LostContainer>),
 }
 
 /// An image that a new container runs or mounts.
@@ -104,7 +96,8 @@ pub struct Survey {
     /// The container's networks that all engines have.
     pub cluster_networks: Vec<Network>,
     pub ties: Vec<ResolvedTie>,
-    pub predecessor: Option<Predecessor>,
+    /// The container that the new one replaces.
+    pub predecessor: Option<Found>,
     /// The addresses by which clients can know the predecessor.
     pub former_addresses: Vec<AppAddr>,
 }
@@ -113,7 +106,7 @@ impl Survey {
     /// Returns the node and the inspection of the predecessor, unless it is lost.
     pub(super) fn live_predecessor(&self) -> Option<(NodeAddr, &Container)> {
         match &self.predecessor {
-            Some(Predecessor::Live(node, inspected)) => Some((*node, inspected)),
+            Some(Found::Live(link, inspected)) => Some((link.node, inspected)),
             _ => None,
         }
     }

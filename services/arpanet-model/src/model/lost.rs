@@ -1,7 +1,54 @@
-//! A container whose engine is unreachable.
+//! The result of the lookup of a container, whose engine can be unreachable.
+
+use arpanet_core::NodeAddr;
 
 use super::{AnyContainer, ContainerSummary, DISPOSABLE_HINT, Link, LinkState, Node, Place};
-use crate::error::Error;
+use crate::docker::Container;
+use crate::error::{Error, Result};
+
+#[derive(Debug)]
+pub enum Found<L = LinkState> {
+    /// The engine's inspection.
+    Live(L, Container),
+    Lost(Box<LostContainer<L>>),
+}
+
+impl<L: Link> Found<L> {
+    /// Returns the container without the connection to its node.
+    pub fn snapshot(self) -> Found {
+        match self {
+            Self::Live(engine, inspected) => Found::Live(engine.state(), inspected),
+            Self::Lost(lost) => Found::Lost(Box::new(LostContainer {
+                node: lost.node.snapshot(),
+                summary: lost.summary,
+                serves: lost.serves,
+                is_stopped: lost.is_stopped,
+            })),
+        }
+    }
+
+    pub fn container(&self) -> &(dyn AnyContainer + Sync) {
+        match self {
+            Self::Live(_, inspected) => inspected,
+            Self::Lost(lost) => &lost.summary,
+        }
+    }
+
+    pub fn node(&self) -> NodeAddr {
+        match self {
+            Self::Live(engine, _) => engine.state().node,
+            Self::Lost(lost) => lost.node.address,
+        }
+    }
+
+    /// Fails for a lost container.
+    pub fn into_engine(self) -> Result<L> {
+        match self {
+            Self::Live(engine, _) => Ok(engine),
+            Self::Lost(lost) => Err(lost.unreachable()),
+        }
+    }
+}
 
 /// The last known state of a container whose engine is unreachable. It can still run, because its host can be only cut off.
 #[derive(Debug, Clone)]
@@ -15,16 +62,6 @@ pub struct LostContainer<L = LinkState> {
 }
 
 impl<L: Link> LostContainer<L> {
-    /// Returns the container without the connection to its node.
-    pub fn snapshot(&self) -> LostContainer {
-        LostContainer {
-            node: self.node.snapshot(),
-            summary: self.summary.clone(),
-            serves: self.serves,
-            is_stopped: self.is_stopped,
-        }
-    }
-
     pub fn is_on_hidden_node(&self) -> bool {
         self.node.is(|info| info.is_hidden)
     }

@@ -38,7 +38,7 @@ pub use self::identity::{
 pub use self::inventory::{
     EngineInfo, Inventory, Removal, Removals, Stop, UsedPath, Vanished, VolumeSummary, stable_hash,
 };
-pub use self::lost::LostContainer;
+pub use self::lost::{Found, LostContainer};
 pub use self::member::{Generation, Member, Order};
 pub use self::node::{Link, LinkState, Node, Nodes};
 pub use self::stamp::{OriginalRequest, Stamp, published_label};

@@ -61,11 +61,6 @@ async fn create_in_turn(
         recorder::catch_up(&api.services, &ServiceId::of(&name, request.labels())).await;
     }
     let created = creation::create(&api.services, request).await?;
-    created
-        .plan
-        .lost_predecessor
-        .iter()
-        .for_each(|id| api.stopped.insert(id));
     if let Some(step) = step {
         step.note_creation(&created, predecessor).await;
     }

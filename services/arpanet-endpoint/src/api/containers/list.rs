@@ -7,9 +7,8 @@ use std::sync::Arc;
 use arpanet_core::application::ServingState;
 use futures_util::future::join_all;
 
-use super::lost::LostView;
 use super::ports::{PortDisplay, PortFilter};
-use super::{original, vanished};
+use super::{lost, original, vanished};
 use crate::api::compose::command;
 use crate::api::compose::view::Viewer;
 use crate::api::images::containers::{translate_ancestors, translate_lists};
@@ -17,7 +16,7 @@ use crate::api::networks::ids;
 use crate::api::{Client, DockerApi};
 use crate::docker::{Container, Json, labels};
 use crate::error::Result;
-use crate::inventory::{Found, Inventories, last_seen};
+use crate::inventory::{Found, Inventories, LostContainer, last_seen};
 use crate::model::{AnyContainer, ContainerSummary};
 use crate::transport::{Engine, Filters, Node, Nodes, Request, Response, response};
 
@@ -131,24 +130,20 @@ fn could_match(filters: &Filters, known: &ContainerSummary) -> bool {
 }
 
 /// Returns the containers of a node whose engine has not responded: those that serve as it has last listed them, and the others.
-async fn list_unreachable(api: &DockerApi, node: &Node) -> (Vec<Container>, Vec<LostView>) {
+async fn list_unreachable(api: &DockerApi, node: &Node) -> (Vec<Container>, Vec<LostContainer>) {
     let inventories = &api.services.inventories;
     let mut seen = match node.reachable_agent() {
         Some(engine) => last_seen::request(engine).await,
         None => Vec::new(),
     };
-    let lost = inventories.lost_on(node).into_iter();
-    let mut lost = Vec::from_iter(lost.map(|lost| api.stopped.view(lost)));
+    let mut lost = inventories.lost_on(node);
     seen.retain(
-        |listed| match lost.iter().find(|view| view.lost.summary.id == listed.id()) {
-            Some(view) => view.serves(),
+        |listed| match lost.iter().find(|lost| lost.summary.id == listed.id()) {
+            Some(lost) => lost.serves,
             None => node.is(|info| !info.is_stopped),
         },
     );
-    lost.retain(|view| {
-        seen.iter()
-            .all(|listed| listed.id() != view.lost.summary.id)
-    });
+    lost.retain(|lost| seen.iter().all(|listed| listed.id() != lost.summary.id));
     (seen, lost)
 }
 
@@ -212,8 +207,8 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
         .iter()
         .zip(join_all(Vec::from_iter(lists)).await)
     {
-        let lost = lost.iter().filter(|view| shows_stopped || view.serves());
-        absent.extend(lost.map(LostView::listed).filter(is_shown));
+        let lost = lost.iter().filter(|lost| shows_stopped || lost.serves);
+        absent.extend(lost.map(lost::listed).filter(is_shown));
         seen.retain(is_shown);
         unseen.insert(node.address);
         answers

@@ -1,214 +1,148 @@
 //! Answers the requests for the containers of unreachable nodes.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use arpanet_core::application::ServingState;
-use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use super::original;
-use crate::api::Client;
-use crate::api::{DockerApi, compose};
-use crate::docker::{Container, ContainerId, ContainerIdBuf, Json, labels};
+use crate::api::{Client, DockerApi, compose};
+use crate::docker::{Container, Json, labels};
 use crate::error::{Error, Result};
 use crate::inventory::LostContainer;
-use crate::model::{AnyContainer, ContainerSummary, Defect, Removal, Vanished};
+use crate::model::{AnyContainer, ContainerSummary, Defect, Removal};
 use crate::services::relocation::failover;
 use crate::transport::response::{self, full_body};
-use crate::transport::{Change, Node, Reply, Request, Response};
+use crate::transport::{Change, Node, Nodes, Reply, Request, Response};
 
-/// How long a stop permits a removal. The node can have returned meanwhile.
-const STOP_LIFETIME: Duration = Duration::from_secs(300);
-
-/// The lost containers that clients of this endpoint have stopped or replaced. This only permits their removal, which Compose requests next.
-#[derive(Debug, Default)]
-pub(crate) struct StoppedContainers(Mutex<BTreeMap<ContainerIdBuf, Instant>>);
-
-impl StoppedContainers {
-    pub(crate) fn insert(&self, id: &ContainerId) {
-        let mut stopped = self.0.lock();
-        stopped.retain(|_, time| time.elapsed() < STOP_LIFETIME);
-        stopped.insert(id.to_owned(), Instant::now());
-    }
-
-    pub(super) fn remove(&self, id: &ContainerId) {
-        self.0.lock().remove(id);
-    }
-
-    pub(crate) fn view(&self, lost: LostContainer) -> LostView {
-        let time = self.0.lock().get(&lost.summary.id).copied();
-        let is_stopped = lost.is_stopped || time.is_some_and(|time| time.elapsed() < STOP_LIFETIME);
-        LostView { lost, is_stopped }
+/// With `restarting`, clients neither clean the container up as exited, nor count it as serving.
+const fn state(lost: &LostContainer) -> &'static str {
+    match lost.summary.is_running {
+        true => "restarting",
+        false => "exited",
     }
 }
 
-/// A lost container, as the clients of this endpoint see it.
-#[derive(Debug)]
-pub(crate) struct LostView {
-    pub(crate) lost: LostContainer,
-    /// See [`StoppedContainers`].
-    pub(crate) is_stopped: bool,
+/// A stateless container gets another configuration hash unless it serves, so that `compose up` replaces it.
+fn shown_labels(lost: &LostContainer) -> Value {
+    let mut shown = Value::clone(&lost.summary.labels);
+    original::take_labels(&mut shown);
+    if lost.summary.data.is_none()
+        && !lost.serves
+        && let Some(hash) = shown.get_mut(labels::CONFIG_HASH)
+    {
+        *hash = compose::OUTDATED_HASH.into();
+    }
+    shown
 }
 
-impl LostView {
-    /// Returns a stopped container without data in place of a vanished one, so that Compose replaces or removes it.
-    pub(super) fn standing_for(vanished: &Vanished) -> Self {
-        let node = Node {
-            address: vanished.node,
-            name: vanished.node_name.clone(),
-            inventory: None,
-            engine: None,
+pub(crate) fn listed(lost: &LostContainer) -> Container {
+    let container = &lost.summary;
+    Container::new(json!({
+        "Id": container.id, "Names": [format!("/{}", container.name)],
+        "Image": container.image, "ImageID": "", "Command": "", "Created": container.created,
+        "State": state(lost), "Status": format!("Lost on {}", lost.node.name),
+        "Labels": shown_labels(lost), "Ports": [], "Mounts": [],
+        "HostConfig": {"NetworkMode": ""}, "NetworkSettings": {"Networks": {}},
+    }))
+}
+
+pub(super) fn inspected(lost: &LostContainer) -> Value {
+    let (container, node) = (&lost.summary, &lost.node);
+    // Valid until the year 9999.
+    let seconds = container.created.clamp(0, 1 << 37).unsigned_abs();
+    let created = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+    let created = humantime::format_rfc3339(created).to_string();
+    let mut inspected = json!({
+        "Id": container.id, "Name": format!("/{}", container.name), "Created": created, "Image": "",
+        "State": {
+            "Status": state(lost), "Running": container.is_running, "Restarting": container.is_running, "ExitCode": Defect::LOST_EXIT_CODE,
+            "Error": format!("{} is unreachable", node.name),
+            "StartedAt": created, "FinishedAt": created,
+        },
+        "Config": {"Image": container.image, "Labels": shown_labels(lost)},
+        "HostConfig": {}, "Mounts": [], "NetworkSettings": {"Networks": {}, "Ports": {}},
+        "Node": {"ID": node.address, "Name": node.name},
+    });
+    if lost.serves {
+        let health = match container.state() {
+            ServingState::Running => "healthy",
+            ServingState::Starting => "starting",
+            _ => "unhealthy",
         };
-        let summary = ContainerSummary {
-            is_running: false,
-            data: None,
-            ..vanished.container.clone()
-        };
-        Self {
-            lost: LostContainer {
-                node,
-                summary,
-                serves: false,
-                is_stopped: true,
-            },
-            is_stopped: true,
+        let mut seen = json!({"Status": "running", "Restarting": false, "ExitCode": 0, "Health": {"Status": health}});
+        inspected["State"].object_mut().append(seen.object_mut());
+    }
+    inspected
+}
+
+/// Whether a client has created a successor on another node, which gives up at most anonymous volumes.
+///
+/// Compose stops and removes the lost container next, without `force`.
+fn is_replaced(nodes: &Nodes, lost: &LostContainer) -> bool {
+    let is_successor = |known: &ContainerSummary| {
+        known.replaces(&lost.summary) && known.is_from_client() && !known.is_abandoned()
+    };
+    let is_other = |node: &&Node| node.engine.is_some() && node.address != lost.node.address;
+    let mut others = nodes.iter().filter(is_other).flat_map(Node::containers);
+    (lost.summary.data.is_none() || lost.summary.has_only_anonymous_volumes())
+        && others.any(is_successor)
+}
+
+/// An empty action is the removal.
+pub(super) async fn respond(
+    api: &DockerApi,
+    lost: &LostContainer,
+    action: &str,
+    request: &Request,
+) -> Result<Response> {
+    let (inventories, nodes) = (&api.services.inventories, api.services.site.nodes());
+    let (container, node) = (&lost.summary, &lost.node);
+    let is_forced = request.query.is_true("force");
+    let is_dismissed = lost.is_stopped || is_replaced(&nodes, lost);
+    // With data, a client must not believe that nothing writes any more.
+    let is_stateless = container.data.is_none() || is_dismissed;
+    match action {
+        "json" => Ok(response::ok(&inspected(lost))),
+        // An error would end `compose logs` for all containers.
+        "logs" => Ok(log_line(&lost.unreachable())),
+        _ if lost.is_on_hidden_node() => Err(lost.unreachable()),
+        "start" if lost.serves => Ok(Change::NotNeeded.into_response()),
+        "wait" if !lost.serves && (is_stateless || !container.is_running) => Ok(exit_status()),
+        // Compose stops a container before it replaces it.
+        "stop" if is_stateless => {
+            compose::note_stop(api, container, Client::of(request), None).await;
+            if !is_dismissed {
+                inventories
+                    .stop_later(node.address, container.key())
+                    .await?;
+            }
+            failover::cancel(&nodes, container).await?;
+            Ok(response::done())
         }
-    }
-
-    const fn can_run(&self) -> bool {
-        self.lost.summary.is_running && !self.is_stopped
-    }
-
-    /// With `restarting`, clients neither clean the container up as exited, nor count it as serving.
-    const fn state(&self) -> &'static str {
-        if self.can_run() {
-            "restarting"
-        } else {
-            "exited"
-        }
-    }
-
-    /// Whether it still gets traffic, so that clients must see it as running.
-    pub(super) const fn serves(&self) -> bool {
-        self.lost.serves && !self.is_stopped
-    }
-
-    /// A stateless container gets another configuration hash unless it serves, so that `compose up` replaces it.
-    fn shown_labels(&self) -> Value {
-        let mut shown = Value::clone(&self.lost.summary.labels);
-        original::take_labels(&mut shown);
-        if self.lost.summary.data.is_none()
-            && !self.serves()
-            && let Some(hash) = shown.get_mut(labels::CONFIG_HASH)
-        {
-            *hash = compose::OUTDATED_HASH.into();
-        }
-        shown
-    }
-
-    pub(crate) fn listed(&self) -> Container {
-        let container = &self.lost.summary;
-        Container::new(json!({
-            "Id": container.id, "Names": [format!("/{}", container.name)],
-            "Image": container.image, "ImageID": "", "Command": "", "Created": container.created,
-            "State": self.state(), "Status": format!("Lost on {}", self.lost.node.name),
-            "Labels": self.shown_labels(), "Ports": [], "Mounts": [],
-            "HostConfig": {"NetworkMode": ""}, "NetworkSettings": {"Networks": {}},
-        }))
-    }
-
-    pub(super) fn inspected(&self) -> Value {
-        let (container, node) = (&self.lost.summary, &self.lost.node);
-        // Valid until the year 9999.
-        let seconds = container.created.clamp(0, 1 << 37).unsigned_abs();
-        let created = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        let created = humantime::format_rfc3339(created).to_string();
-        let mut inspected = json!({
-            "Id": container.id, "Name": format!("/{}", container.name), "Created": created, "Image": "",
-            "State": {
-                "Status": self.state(), "Running": self.can_run(), "Restarting": self.can_run(), "ExitCode": Defect::LOST_EXIT_CODE,
-                "Error": format!("{} is unreachable", node.name),
-                "StartedAt": created, "FinishedAt": created,
-            },
-            "Config": {"Image": container.image, "Labels": self.shown_labels()},
-            "HostConfig": {}, "Mounts": [], "NetworkSettings": {"Networks": {}, "Ports": {}},
-            "Node": {"ID": node.address, "Name": node.name},
-        });
-        if self.serves() {
-            let health = match container.state() {
-                ServingState::Running => "healthy",
-                ServingState::Starting => "starting",
-                _ => "unhealthy",
-            };
-            let seen = json!({"Status": "running", "Restarting": false, "ExitCode": 0, "Health": {"Status": health}});
-            inspected["State"].object_mut().extend(
-                seen.entries()
-                    .map(|(name, value)| (name.clone(), value.clone())),
+        "" if container.is_running && !is_dismissed && !is_forced => {
+            let (name, node) = (&container.name, &node.name);
+            let data = container.data.as_ref().map(|data| format!(" with {data}"));
+            let message = format!(
+                "cannot remove container {name:?}: it can still be running{} on {node}, which is unreachable",
+                data.unwrap_or_default()
             );
+            Err(Error::conflict(message).with_hint(format!(
+                "start {node}, or have it killed and removed when {node} returns: docker rm -f {name}"
+            )))
         }
-        inspected
-    }
-
-    /// An empty action is the removal.
-    pub(super) async fn respond(
-        &self,
-        api: &DockerApi,
-        action: &str,
-        request: &Request,
-    ) -> Result<Response> {
-        let inventories = &api.services.inventories;
-        let (container, node) = (&self.lost.summary, &self.lost.node.name);
-        let is_forced = request.query.is_true("force");
-        // With data, a client must not believe that nothing writes any more.
-        let is_stateless = container.data.is_none() || self.is_stopped;
-        match action {
-            "json" => Ok(response::ok(&self.inspected())),
-            // An error would end `compose logs` for all containers.
-            "logs" => Ok(log_line(&self.lost.unreachable())),
-            _ if self.lost.is_on_hidden_node() => Err(self.lost.unreachable()),
-            "start" if self.serves() => Ok(Change::NotNeeded.into_response()),
-            "wait" if !self.serves() && (is_stateless || !container.is_running) => {
-                Ok(exit_status())
-            }
-            // Compose stops a container before it replaces it.
-            "stop" if is_stateless => {
-                compose::note_stop(api, container, Client::of(request), None).await;
-                if !self.is_stopped {
-                    inventories
-                        .stop_later(self.lost.node.address, container.key())
-                        .await?;
-                }
-                failover::cancel(&inventories.site.nodes(), container).await?;
-                api.stopped.insert(&container.id);
-                Ok(response::done())
-            }
-            "" if self.can_run() && !is_forced => {
-                let name = &container.name;
-                let data = container.data.as_ref().map(|data| format!(" with {data}"));
-                let message = format!(
-                    "cannot remove container {name:?}: it can still be running{} on {node}, which is unreachable",
-                    data.unwrap_or_default()
-                );
-                Err(Error::conflict(message).with_hint(format!(
-                    "start {node}, or have it killed and removed when {node} returns: docker rm -f {name}"
-                )))
-            }
-            "" => {
-                let node = &self.lost.node;
-                let mut removal = Removal::new(node.address, container.key());
-                removal.with_volumes = request.query.is_true("v");
-                // `compose rm -f` forces the removal of the containers that it takes for stopped.
-                removal.only_if_stopped =
-                    !(container.is_running || self.is_stopped || (is_forced && is_stateless));
-                inventories.remove_later(removal).await?;
-                inventories.settle_removed(node, container).await?;
-                inventories.note_client_removal(container).await;
-                Ok(response::done())
-            }
-            _ => Err(self.lost.unreachable()),
+        "" => {
+            let mut removal = Removal::new(node.address, container.key());
+            removal.with_volumes = request.query.is_true("v");
+            // `compose rm -f` forces the removal of the containers that it takes for stopped.
+            removal.only_if_stopped =
+                !(container.is_running || is_dismissed || (is_forced && is_stateless));
+            inventories.remove_later(removal).await?;
+            inventories.settle_removed(node, container).await?;
+            inventories.note_client_removal(container).await;
+            Ok(response::done())
         }
+        _ => Err(lost.unreachable()),
     }
 }
 

@@ -163,11 +163,10 @@ async fn call(
             && site.can_return(node, since);
         match found {
             Found::Lost(lost) if !may_wait => {
-                return api.stopped.view(*lost).respond(api, action, &request).await;
+                return lost::respond(api, &lost, action, &request).await;
             }
             Found::Lost(_) => {}
             Found::Live(engine, inspected) => {
-                api.stopped.remove(inspected.id());
                 // A prune can remove a stopped container after the lookup. The next lookup then restores it.
                 let can_be_pruned =
                     ["start", "rename", "archive"].contains(&action) && !inspected.is_running();

@@ -2,28 +2,43 @@
 //! and `down` removes it.
 
 use super::list::is_selected;
-use super::lost::{self, LostView};
+use super::lost;
 use crate::docker::Container;
 use crate::error::{Error, Result};
-use crate::inventory::Inventories;
-use crate::model::Vanished;
-use crate::transport::{Filters, Response, response};
+use crate::inventory::{Inventories, LostContainer};
+use crate::model::{ContainerSummary, Vanished};
+use crate::transport::{Filters, Node, Response, response};
+
+/// Returns a stopped container without data in place of a vanished one, so that Compose replaces or removes it.
+fn as_lost(vanished: &Vanished) -> LostContainer {
+    LostContainer {
+        node: Node {
+            address: vanished.node,
+            name: vanished.node_name.clone(),
+            inventory: None,
+            engine: None,
+        },
+        summary: ContainerSummary {
+            is_running: false,
+            data: None,
+            ..vanished.container.clone()
+        },
+        serves: false,
+        is_stopped: true,
+    }
+}
 
 /// Returns the reports of containers with data, which know more than the desired states, and the other missing replicas.
 fn all(inventories: &Inventories) -> Vec<Vanished> {
     let (reports, mut missing) = (inventories.vanished(), inventories.missing_replicas());
-    missing.retain(|replica| {
-        reports
-            .iter()
-            .all(|report| report.container.name != replica.container.name)
-    });
+    let names = Vec::from_iter(reports.iter().map(|report| &report.container.name));
+    missing.retain(|replica| !names.contains(&&replica.container.name));
     [reports, missing].concat()
 }
 
 pub(super) fn listed(inventories: &Inventories, filters: &Filters) -> Vec<Container> {
     let list = |vanished: &Vanished| {
-        let view = LostView::standing_for(vanished);
-        let mut listed = view.listed();
+        let mut listed = lost::listed(&as_lost(vanished));
         listed.json["Status"] = match &*vanished.node_name {
             "" => "Missing".into(),
             node => format!("Vanished from {node}").into(),
@@ -44,29 +59,24 @@ pub(super) async fn respond(
         (reference.len() >= 12 && container.id.starts_with(reference))
             || (action.is_empty() && container.name == reference)
     });
-    let (vanished, done) = (all.first()?, response::done());
-    let (name, node) = (
-        &vanished.container.name,
-        if vanished.node_name.is_empty() {
-            "any node"
-        } else {
-            &vanished.node_name
-        },
-    );
+    let vanished = all.first()?;
+    let name = &vanished.container.name;
+    let node = match &*vanished.node_name {
+        "" => "any node",
+        node => node,
+    };
     let error = Error::conflict(format!("the container {name} no longer exists on {node}"))
         .with_hint("restore its data if necessary, and create it again, as docker compose up does");
     Some(match action {
         "" => {
             inventories.note_client_removal(&vanished.container).await;
             let reports = all.iter().filter(|report| report.container.data.is_some());
-            inventories
-                .settle(reports.map(|report| report.id.clone()).collect())
-                .await
-                .map(|()| done)
+            let ids = reports.map(|report| report.id.clone()).collect();
+            inventories.settle(ids).await.map(|()| response::done())
         }
-        "stop" => Ok(done),
+        "stop" => Ok(response::done()),
         "json" => {
-            let mut inspected = LostView::standing_for(vanished).inspected();
+            let mut inspected = lost::inspected(&as_lost(vanished));
             inspected["State"]["Error"] = error.to_string().into();
             Ok(response::ok(&inspected))
         }

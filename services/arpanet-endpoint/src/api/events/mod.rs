@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use self::view::EventView;
 use super::compose::view::handover_event;
-use super::containers::lost::LostView;
+use super::containers::lost;
 use crate::docker::{Container, Json, labels};
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
@@ -173,8 +173,7 @@ impl Subscription {
         };
         for lost in self.inventories.lost_on(node) {
             if lost.summary.is_running && !lost.serves {
-                let is_stopped = false;
-                let listed = LostView { lost, is_stopped }.listed();
+                let listed = lost::listed(&lost);
                 self.synthesize("die", address, &node.name, &listed).await;
             }
         }

@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::model::Workload;
 use crate::transport::Site;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct FileBundle {
     /// The node with the originals.
     source: NodeAddr,

@@ -56,7 +56,7 @@ impl From<Errno> for ReadError {
 }
 
 /// A file, or a directory with everything in it.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Tree {
     /// A text that changes with each change of the files. It is empty if a further change could go
     /// unnoticed.
@@ -69,7 +69,7 @@ pub(crate) struct Tree {
     entries: Vec<Entry>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 struct Entry {
     path: PathBuf,
     mode: u32,
@@ -78,7 +78,7 @@ struct Entry {
     content: Content,
 }
 
-#[derive(derive_more::Debug, Serialize, Deserialize)]
+#[derive(derive_more::Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Content {
     Directory,

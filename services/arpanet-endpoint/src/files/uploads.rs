@@ -33,7 +33,7 @@ peer_requests! {
     POST "relocation/upload" since MOVES: StoreUpload(container: ContainerIdBuf; upload: Upload) -> ();
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Upload {
     query: String,
     /// The archive in Base64, or `None` if it exceeds [`MAX_BYTES`].

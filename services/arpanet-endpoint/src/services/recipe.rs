@@ -31,7 +31,7 @@ peer_requests! {
 }
 
 /// Everything that a successor needs, except for the content of its images and volumes. Deputies store it.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Recipe {
     pub(super) id: ContainerIdBuf,
     pub(super) name: ContainerNameBuf,
@@ -59,7 +59,7 @@ pub(crate) struct Recipe {
 }
 
 /// The request for a successor.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Arrival {
     pub(super) recipe: Recipe,
     /// The name of the predecessor's node.
@@ -78,20 +78,25 @@ impl Recipe {
         let of_sidecars = self.sidecars.iter().flat_map(Self::network_names);
         self.networks.keys().chain(of_sidecars).collect()
     }
+
+    /// Copies its images to another node, and takes their ids there. Skips its sidecars.
+    async fn send_images(&mut self, catalog: &ImageCatalog, target: &Engine) -> Result<()> {
+        // A planner of an earlier release does not know this demand.
+        if let Some(info) = catalog.site.nodes().info(target.node)
+            && let Some(cause) = lacks_restriction(info, &Demands::of(&self.settings))
+        {
+            return Err(Error::conflict(format!("{} {cause}", target.name)));
+        }
+        let name = self.settings.image();
+        self.image = catalog.replicate(name, &self.image, target).await?;
+        for (name, id) in &mut self.mounted_images {
+            *id = catalog.replicate(name, id, target).await?;
+        }
+        Ok(())
+    }
 }
 
-/// The names and ids of a container's images on this node. The container's own one is first.
-type Images = Vec<(String, String)>;
-
-/// A container of this node that is ready to leave.
-#[derive(Debug)]
-pub(super) struct Package {
-    pub(super) arrival: Arrival,
-    /// Those of the container, followed by those of each sidecar.
-    images: Vec<Images>,
-}
-
-impl Package {
+impl Arrival {
     /// Packs a container without data, together with its sidecars.
     ///
     /// # Errors
@@ -109,22 +114,18 @@ impl Package {
                 owner.name()
             )));
         }
-        let mut package = pack(inspected).await?;
+        let mut arrival = pack(inspected).await?;
         for listed in Vec::from_iter(facts.sidecars(&neighbours)) {
-            let sidecar =
-                pack(site.local.inspect(listed.id()).await?)
-                    .await
-                    .map_err(|mut error| {
-                        error.message.insert_str(
-                            0,
-                            &format!("it shares a namespace with {}, and ", listed.name()),
-                        );
-                        error
-                    })?;
-            package.arrival.recipe.sidecars.push(sidecar.arrival.recipe);
-            package.images.extend(sidecar.images);
+            let name = listed.name();
+            let explain = |mut error: Error| {
+                error.message = format!("it shares a namespace with {name}, and {}", error.message);
+                error
+            };
+            let sidecar = pack(site.local.inspect(listed.id()).await?).await;
+            let recipe = sidecar.map_err(explain)?.recipe;
+            arrival.recipe.sidecars.push(recipe);
         }
-        Ok(package)
+        Ok(arrival)
     }
 
     /// Packs a container for a transfer of its volumes. Its owner and its sidecars must be among the `party`, which has ids.
@@ -135,18 +136,12 @@ impl Package {
     ) -> Result<Self> {
         let (site, neighbours) = (&services.site, neighbours(services).await?);
         let facts = describe(site, inspected.clone(), None);
-        let is_left = |other: &&Container| !party.iter().any(|id| id == other.id());
-        let left = facts
-            .sidecars(&neighbours)
-            .chain(facts.owner(&neighbours))
-            .find(is_left);
-        match left {
-            Some(other) => Err(Error::conflict(format!(
-                "it shares a namespace with {}",
-                other.name()
-            ))),
-            None => Self::checked(site, inspected, &neighbours).await,
+        let mut companions = facts.sidecars(&neighbours).chain(facts.owner(&neighbours));
+        if let Some(left) = companions.find(|other| !party.iter().any(|id| id == other.id())) {
+            let message = format!("it shares a namespace with {}", left.name());
+            return Err(Error::conflict(message));
         }
+        Self::checked(site, inspected, &neighbours).await
     }
 
     /// Packs a container for those that are derived from it. They lack the labels by which Compose would find them.
@@ -180,13 +175,13 @@ impl Package {
     ) -> Result<Self> {
         files.read(site).await?;
         let (inspected, settings) = (facts.inspected, facts.settings);
-        let mut images = vec![(settings.image().to_owned(), inspected.image_id().to_owned())];
+        let mut mounted_images = BTreeMap::new();
         for name in settings.mounted_images() {
             let id = match request.as_ref().and_then(|own| own.images.get(&name)) {
                 Some(id) => id.clone(),
                 None => site.local.image_id(&name).await?,
             };
-            images.push((name, id));
+            mounted_images.insert(name, id);
         }
         let recipe = Recipe {
             id: inspected.id().to_owned(),
@@ -198,47 +193,26 @@ impl Package {
             files,
             uploads: uploads::of_container(site, &inspected).await?,
             addresses: addresses::of_predecessor(site, &inspected),
-            image: String::new(),
-            mounted_images: BTreeMap::new(),
+            image: inspected.image_id().to_owned(),
+            mounted_images,
             volumes: inspected.data_volumes(),
             sidecars: Vec::new(),
         };
         let from = site.local.name.to_string();
-        Ok(Self {
-            arrival: Arrival { recipe, from },
-            images: vec![images],
-        })
+        Ok(Self { recipe, from })
     }
 
-    /// Copies its images to another node, and gives the recipes their ids there.
-    pub(super) async fn send_images(
-        &mut self,
-        catalog: &ImageCatalog,
+    /// Copies the images from this node to the `target`, and returns the request with their ids there.
+    pub(super) async fn with_images_on(
+        mut self,
+        services: &Services,
         target: &Engine,
-    ) -> Result<()> {
-        let nodes = catalog.site.nodes();
-        for (number, images) in self.images.iter().enumerate() {
-            let recipe = match number.checked_sub(1) {
-                Some(sidecar) => &mut self.arrival.recipe.sidecars[sidecar],
-                None => &mut self.arrival.recipe,
-            };
-            // A planner of an earlier release does not know this demand.
-            let demands = Demands::of(&recipe.settings);
-            if let Some(cause) = nodes
-                .info(target.node)
-                .and_then(|info| lacks_restriction(info, &demands))
-            {
-                return Err(Error::conflict(format!("{} {cause}", target.name)));
-            }
-            for (index, (name, id)) in images.iter().enumerate() {
-                let id = catalog.replicate(name, id, target).await?;
-                match index {
-                    0 => recipe.image = id,
-                    _ => drop(recipe.mounted_images.insert(name.clone(), id)),
-                }
-            }
+    ) -> Result<Self> {
+        self.recipe.send_images(&services.images, target).await?;
+        for sidecar in &mut self.recipe.sidecars {
+            sidecar.send_images(&services.images, target).await?;
         }
-        Ok(())
+        Ok(self)
     }
 }
 
@@ -268,10 +242,8 @@ fn describe(
     inspected: Container,
     request: Option<&StoredRequest>,
 ) -> PortabilityFacts {
-    let (current, settings) = (
-        inspected.settings(),
-        requested_settings(&inspected, request),
-    );
+    let current = inspected.settings();
+    let settings = requested_settings(&inspected, request);
     let refusal = request.map_or(&current, |own| &own.settings).refusal();
     PortabilityFacts {
         node: site.local.node,
@@ -321,10 +293,9 @@ pub(super) async fn neighbours(services: &Services) -> Result<Vec<Neighbour>> {
     }
     *services.dependencies.lock() = started;
     let with_owner = |own: &Neighbour| {
-        let owner = all
-            .iter()
-            .find(|other| own.dependencies.is_sidecar_of(&other.listed))?;
-        Some((own.listed.id().to_owned(), owner.listed.id().to_owned()))
+        let mut others = all.iter().map(|other| &other.listed);
+        let owner = others.find(|other| own.dependencies.is_sidecar_of(*other))?;
+        Some((own.listed.id().to_owned(), owner.id().to_owned()))
     };
     *services.owners.lock() = all.iter().filter_map(with_owner).collect();
     Ok(all)

@@ -31,11 +31,8 @@ pub(super) fn label_of_original(survey: &Survey, key: &ContainerKey) -> Result<S
     }
     let number = all_labels.parse::<u32>(labels::NUMBER).unwrap_or_default();
     let has_address = all_labels.has(label::IP) || request.settings.has_fixed_endpoint_address();
-    let (obstacle, hint) = if let Some(volume) = request
-        .volumes()
-        .into_iter()
-        .find(|name| !is_anonymous(name))
-    {
+    let mut volumes = request.volumes().into_iter();
+    let (obstacle, hint) = if let Some(volume) = volumes.find(|name| !is_anonymous(name)) {
         (
             format!("the volume {volume} exists on only one"),
             "mount a path of the host, such as /var/lib/NAME, or an anonymous volume",
@@ -73,20 +70,17 @@ pub(super) fn label_of_original(survey: &Survey, key: &ContainerKey) -> Result<S
 /// Compose does not send `deploy.mode`, so only its file has it.
 pub(super) fn suggest_label(survey: &Survey) -> Option<String> {
     let all_labels = survey.request.labels();
-    let is_ignored = survey
-        .files
-        .with_ignored_mode
-        .contains(all_labels.get(labels::SERVICE))
+    let service = all_labels.get(labels::SERVICE);
+    let is_ignored = survey.files.with_ignored_mode.contains(service)
         && !all_labels.is_set(label::MODE)
         && !all_labels.is_command();
     is_ignored.then(|| format!("runs on only one host, because Compose ignores deploy.mode; the label {}=global runs it on each", label::MODE))
 }
 
-/// Returns the name of a new copy.
-pub fn name_of_copy<L: Link>(original: &ContainerName, node: &Node<L>) -> ContainerNameBuf {
-    let name =
-        Some(format!("{original}.{}", node.name)).filter(|name| name.len() <= MAX_NAME_LENGTH);
-    ContainerNameBuf(name.unwrap_or_else(|| format!("{original}.{}", node.address)))
+/// Returns the name of a new copy on the node with this name and address.
+pub fn name_of_copy(original: &ContainerName, node: &str, address: NodeAddr) -> ContainerNameBuf {
+    let name = Some(format!("{original}.{node}")).filter(|name| name.len() <= MAX_NAME_LENGTH);
+    ContainerNameBuf(name.unwrap_or_else(|| format!("{original}.{address}")))
 }
 
 /// Iterates over the copies of a [family](AnyContainer::family) on a node, also over those that are being replaced.

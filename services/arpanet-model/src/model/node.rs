@@ -79,7 +79,7 @@ impl<L: Link> Node<L> {
 
     /// Returns the last known state of its volume with this name.
     pub fn volume(&self, name: &str) -> Option<&VolumeSummary> {
-        self.volumes().find(|volume| volume.name == name)
+        self.inventory.as_ref()?.volumes.get(name)
     }
 
     /// Whether a user means this node by a name or an address.
@@ -152,12 +152,9 @@ impl<L> Default for Nodes<L> {
 impl<L: Link> Nodes<L> {
     /// Returns the nodes without their connections.
     pub fn snapshot(&self) -> Nodes {
-        Nodes {
-            by_address: self
-                .iter()
-                .map(|node| (node.address, node.snapshot()))
-                .collect(),
-        }
+        let all = self.iter().map(|node| (node.address, node.snapshot()));
+        let by_address = all.collect();
+        Nodes { by_address }
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Node<L>> + Clone {
@@ -179,6 +176,11 @@ impl<L: Link> Nodes<L> {
 
     pub fn info(&self, node: NodeAddr) -> Option<&EngineInfo> {
         self.get(node)?.info()
+    }
+
+    /// Returns the architecture of a node's engine, which is empty if it is unknown.
+    pub fn architecture(&self, node: NodeAddr) -> &str {
+        self.info(node).map_or("", |info| &info.architecture)
     }
 
     /// Returns the addresses of the nodes that have published that their engine has a property.

@@ -17,7 +17,7 @@ use crate::docker::{Container, ContainerIdBuf, Mount, labels};
 use crate::error::{Error, Result};
 use crate::files::FileBundle;
 use crate::model::{AnyContainer, Capability, ContainerSummary, EngineInfo, Protection, policy};
-use crate::services::recipe::{self, Package};
+use crate::services::recipe::{self, Arrival};
 use crate::services::reconciler::{Duty, Wake};
 use crate::services::{Services, addresses};
 use crate::transport::{Engine, Node, store};
@@ -89,10 +89,8 @@ impl Duty for Deputies {
         let (nodes, inventory) = (site.nodes(), site.inventory());
         let state = |node: &Node| {
             let is_drained = site.cluster.is_drained(node.address);
-            (
-                node.address,
-                (node.engine.is_some(), is_drained, node.info().cloned()),
-            )
+            let facts = (node.engine.is_some(), is_drained, node.info().cloned());
+            (node.address, facts)
         };
         let current = CheckTriggers {
             settings: site.cluster.failover_settings(),
@@ -101,16 +99,12 @@ impl Duty for Deputies {
         let has_changed = std::mem::replace(&mut self.triggers, current) != self.triggers;
         let touched = std::mem::take(&mut inventories.touched.lock().containers);
         self.checks.retain(|id, check| {
-            check
-                .inputs
-                .take_if(|_| touched.contains(id) || check.at.elapsed() >= MAX_AGE);
+            if touched.contains(id) || check.at.elapsed() >= MAX_AGE {
+                check.inputs = None;
+            }
             let can_have_changed = check.has_sidecars && !touched.is_empty();
-            !has_changed
-                && !can_have_changed
-                && inventory
-                    .containers
-                    .get(id)
-                    .is_some_and(ContainerSummary::is_serving)
+            let known = inventory.containers.get(id);
+            !has_changed && !can_have_changed && known.is_some_and(ContainerSummary::is_serving)
         });
         // While the engine is stopped, the host can be shutting down.
         let responds = inventory.info.as_ref().is_some_and(EngineInfo::responds);
@@ -147,11 +141,7 @@ impl Deputies {
         check.compared_at = Instant::now();
         let inspected = check.inspected.clone();
         let inputs = self.inputs(services, known, inspected.as_ref()).await.ok();
-        inputs.is_none()
-            || self
-                .checks
-                .get(&known.id)
-                .is_none_or(|check| check.inputs != inputs)
+        inputs.is_none() || self.checks[&known.id].inputs != inputs
     }
 
     async fn check(
@@ -160,18 +150,11 @@ impl Deputies {
         known: &ContainerSummary,
     ) -> Result<Option<Protection>> {
         let inspected = services.site.local.inspect(&known.id).await?;
-        let with_files = inspected
-            .mounts()
-            .iter()
-            .any(Mount::is_bind)
-            .then(|| inspected.clone());
+        let has_files = inspected.mounts().iter().any(Mount::is_bind);
+        let with_files = has_files.then(|| inspected.clone());
         let inputs = self.inputs(services, known, with_files.as_ref()).await?;
         let (protection, is_lasting) = protect(services, known, inspected).await?;
-        let has_sidecars = services
-            .owners
-            .lock()
-            .values()
-            .any(|owner| *owner == known.id);
+        let has_sidecars = services.owners.lock().values().any(|id| *id == known.id);
         let check = Check {
             at: Instant::now(),
             compared_at: Instant::now(),
@@ -192,12 +175,12 @@ impl Deputies {
     ) -> Result<Inputs> {
         let (site, group) = (&services.site, known.labels().get(labels::GROUP));
         self.update_surroundings(services).await?;
+        let is_sibling = |other: &&ContainerSummary| {
+            other.is_serving() && other.labels().get(labels::GROUP) == group
+        };
         let mut siblings = Vec::new();
         for node in site.nodes().iter() {
-            let of_service = node
-                .containers()
-                .filter(|other| other.is_serving() && other.labels().get(labels::GROUP) == group);
-            siblings.extend(of_service.map(|_| node.address));
+            siblings.extend(node.containers().filter(is_sibling).map(|_| node.address));
         }
         let files = async {
             let mut files = FileBundle::find(site, inspected?).await.ok()?;
@@ -219,16 +202,10 @@ impl Deputies {
         }
         let ids = services.inventories.listed_ids();
         let mut references = self.surroundings.references.clone();
-        if self
-            .surveyed
-            .as_ref()
-            .is_none_or(|(_, earlier)| *earlier != ids)
-        {
+        if (self.surveyed.as_ref()).is_none_or(|(_, earlier)| *earlier != ids) {
             let neighbours = recipe::neighbours(services).await?;
-            let all = neighbours
-                .iter()
-                .flat_map(|other| other.dependencies.references());
-            references = all.cloned().collect();
+            let all = neighbours.iter().map(|other| &other.dependencies);
+            references = all.flat_map(|it| it.references()).cloned().collect();
         }
         let statuses = site.cluster.nodes().await?.into_iter();
         let node_labels = statuses.map(|status| status.labels).collect();
@@ -284,28 +261,19 @@ async fn find_deputies(
         return Err(Error::conflict("its node has hidden its Docker API"));
     }
     let mut demands = Demands::of(&inspected.settings());
-    let info = nodes.info(site.local.node);
-    demands.architecture = info.iter().map(|info| &*info.architecture).collect();
+    demands.architecture = nodes.architecture(site.local.node).to_owned();
     let has_image = site.local.image(inspected.image_id()).await.is_ok();
-    let mut package = Package::without_data(services, inspected).await?;
-    demands.sidecars = package
-        .arrival
-        .recipe
-        .sidecars
-        .iter()
-        .map(|sidecar| Demands::of(&sidecar.settings))
-        .collect();
+    let arrival = Arrival::without_data(services, inspected).await?;
+    let sidecars = arrival.recipe.sidecars.iter();
+    demands.sidecars = sidecars.map(|own| Demands::of(&own.settings)).collect();
     let mut hosts = survey::hosts(&services.inventories).await?;
     fit::sort_as_deputies(&mut hosts, &nodes, known, &demands);
     let (mut deputies, mut causes) = (Vec::new(), Vec::new());
     let grace = site.cluster.failover_settings().grace();
     hosts.retain(|host| host.candidate.address != site.local.node);
     if hosts.iter().all(|host| host.violation(&demands).is_some()) {
-        let message = format!(
-            "it has the label {}={}, which no other node fits",
-            label::NODE,
-            demands.constraint
-        );
+        let (name, value) = (label::NODE, &demands.constraint);
+        let message = format!("it has the label {name}={value}, which no other node fits");
         return Err(Error::conflict(message));
     }
     for host in &hosts {
@@ -320,7 +288,7 @@ async fn find_deputies(
                 *is_lasting = false;
                 deputies.push(node);
             }
-            (Some(engine), None) => match deliver(services, &mut package, engine).await {
+            (Some(engine), None) => match deliver(services, arrival.clone(), engine).await {
                 Ok(()) => {
                     // An earlier release has no keeper for the image, and reports no loss.
                     *is_lasting &= engine.capability >= Capability::KEEPERS;
@@ -343,9 +311,9 @@ async fn find_deputies(
     }
 }
 
-async fn deliver(services: &Services, package: &mut Package, deputy: &Engine) -> Result<()> {
-    package.send_images(&services.images, deputy).await?;
-    let (id, arrival) = (&package.arrival.recipe.id, json!(package.arrival));
+async fn deliver(services: &Services, arrival: Arrival, deputy: &Engine) -> Result<()> {
+    let arrival = arrival.with_images_on(services, deputy).await?;
+    let (id, arrival) = (&arrival.recipe.id, json!(arrival));
     let has_recipe = HasRecipe::with(id, store::digest(&arrival));
     if !deputy.ask(has_recipe).await? {
         deputy.ask(StoreRecipe::with(id, &arrival)).await?;

@@ -17,7 +17,7 @@ use crate::docker::{ContainerId, ContainerIdBuf, PENDING_SUFFIX};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Generation, Order, Place};
-use crate::services::recipe::{Arrival, Package};
+use crate::services::recipe::Arrival;
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::{readiness, sidecars};
 use crate::services::successor::Receive;
@@ -55,8 +55,7 @@ pub(crate) async fn move_containers(
     let (mut named, mut evacuated, mut target) = (BTreeSet::new(), None, None);
     match &request.goal {
         MoveGoal::Containers { containers, to } => {
-            to.iter()
-                .try_for_each(|to| survey::check_target(&hosts, *to))?;
+            survey::check_target(&hosts, *to)?;
             for reference in containers {
                 named.insert(survey::select(inventories, &hosts, reference).await?);
             }
@@ -64,8 +63,7 @@ pub(crate) async fn move_containers(
         }
         MoveGoal::Evacuate { node, home } => {
             survey::check_source(inventories, &hosts, *node)?;
-            home.iter()
-                .try_for_each(|home| survey::check_target(&hosts, *home))?;
+            survey::check_target(&hosts, *home)?;
             report_remains(site, *node, *home, with_volumes, &events).await?;
             evacuated = Some(*node);
         }
@@ -305,8 +303,7 @@ impl Job {
 pub(crate) async fn send(services: &Services, request: SendContainer) -> Result<Arrival> {
     let inspected = services.site.local.inspect(&request.container).await?;
     let nodes = services.site.nodes();
-    let mut package = Package::without_data(services, inspected).await?;
+    let arrival = Arrival::without_data(services, inspected).await?;
     let target = nodes.live_engine(request.node)?;
-    package.send_images(&services.images, target).await?;
-    Ok(package.arrival)
+    arrival.with_images_on(services, target).await
 }

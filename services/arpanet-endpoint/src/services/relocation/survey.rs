@@ -48,8 +48,7 @@ pub(super) async fn take(inventories: &Inventories, with_volumes: bool) -> Resul
             None => exclude(host, "does not respond"),
         }
         for movable in &mut host.move_candidates {
-            movable.demands.architecture =
-                host.info.iter().map(|info| &*info.architecture).collect();
+            movable.demands.architecture = nodes.architecture(host.candidate.address).to_owned();
         }
     }
     Ok(hosts)
@@ -73,15 +72,16 @@ fn find_host(hosts: &[Host], node: NodeAddr) -> Result<&Host> {
     found.ok_or_else(|| Error::from(NodeRef::Address(node).not_found()).with_fault(Fault::NotFound))
 }
 
-pub(super) fn check_target(hosts: &[Host], node: NodeAddr) -> Result<()> {
-    let Candidate { name, obstacle, .. } = &find_host(hosts, node)?.candidate;
-    match obstacle {
-        None => Ok(()),
-        Some(obstacle) => Err(Error::conflict(format!(
-            "nothing can move to {name}, because it {obstacle}"
-        ))
-        .with_hint("choose another node; arpanet2 nodes shows their states")),
+/// Fails if the request names a target that can get no container.
+pub(super) fn check_target(hosts: &[Host], node: Option<NodeAddr>) -> Result<()> {
+    if let Some(node) = node
+        && let Candidate { name, obstacle, .. } = &find_host(hosts, node)?.candidate
+        && let Some(obstacle) = obstacle
+    {
+        let error = Error::conflict(format!("nothing can move to {name}, because it {obstacle}"));
+        return Err(error.with_hint("choose another node; arpanet2 nodes shows their states"));
     }
+    Ok(())
 }
 
 pub(super) fn check_source(
@@ -141,9 +141,9 @@ pub(super) async fn measure_disks(
         let movable = parties.filter(|party| party.iter().all(|member| member.obstacle.is_none()));
         let names =
             BTreeSet::from_iter(movable.flatten().flat_map(|member| member.volumes.clone()));
-        names
-            .iter()
-            .try_for_each(|name| inventories.check_volume_not_moving(name))?;
+        for name in &names {
+            inventories.check_volume_not_moving(name)?;
+        }
         requests.extend(nodes.engine(node).map(|engine| async move {
             let measure = MeasureDisk::with(Vec::from_iter(names.clone()));
             match engine.ask(measure).await {

@@ -21,6 +21,9 @@ peer_requests! {
     POST "global/spread" since KEEPERS: Spread(container: ContainerIdBuf) -> Result<()>;
 }
 
+/// Stops each copy before its removal.
+const GRACEFUL_REMOVAL: End = End::Removal { is_forced: false };
+
 /// Creates and updates the containers that are derived from one that has started.
 ///
 /// # Errors
@@ -31,11 +34,8 @@ pub(crate) async fn complete(engine: &Engine, id: &ContainerId) -> Result<()> {
 
 /// Same as [`complete`], for the current container of a service. Removes the derived containers of a service that has none.
 pub(crate) async fn complete_service(inventories: &Inventories, service: &ServiceId) -> Result<()> {
-    let (nodes, removals, family) = (
-        inventories.site.nodes(),
-        inventories.removals(),
-        service.to_string(),
-    );
+    let (nodes, removals) = (inventories.site.nodes(), inventories.removals());
+    let family = service.to_string();
     let is_original = |known: &&ContainerSummary| {
         known.workload().has_derived()
             && known.is_in_unit(service)
@@ -48,13 +48,7 @@ pub(crate) async fn complete_service(inventories: &Inventories, service: &Servic
     if let Some((node, original)) = originals.next() {
         complete(nodes.live_engine(node)?, &original.id).await?;
     } else if !derived(inventories, &family).is_empty() {
-        end_family(
-            inventories,
-            family,
-            &End::Removal { is_forced: false },
-            false,
-        )
-        .await?;
+        end_family(inventories, family, &GRACEFUL_REMOVAL, false).await?;
     }
     Ok(())
 }
@@ -81,13 +75,7 @@ pub(super) async fn before_start(
     let mut obsolete = derived(inventories, &container.family());
     obsolete
         .retain(|(node, _)| node.address == engine.node || workload != Workload::GlobalOriginal);
-    end_all(
-        inventories,
-        &obsolete,
-        &End::Removal { is_forced: false },
-        false,
-    )
-    .await
+    end_all(inventories, &obsolete, &GRACEFUL_REMOVAL, false).await
 }
 
 /// Applies the stop or the removal of an original to its copies, unless a successor will update them.
@@ -99,21 +87,17 @@ pub(crate) async fn before_end(
     end: &End,
     with_volumes: bool,
 ) -> Result<Option<Lease>> {
-    let is_successor = |known: &ContainerSummary| {
-        known
-            .predecessor()
-            .is_some_and(|id| original.id().starts_with(id))
-    };
+    let nodes = inventories.site.nodes();
+    let mut predecessors = nodes.containers().filter_map(AnyContainer::predecessor);
     let is_refused = original.is_running() && matches!(end, End::Removal { is_forced: false });
     if !original.workload().has_derived()
         || is_refused
-        || inventories.site.nodes().containers().any(is_successor)
+        || predecessors.any(|id| original.id().starts_with(id))
     {
         return Ok(None);
     }
-    end_family(inventories, original.family(), end, with_volumes)
-        .await
-        .map(Some)
+    let lease = end_family(inventories, original.family(), end, with_volumes).await?;
+    Ok(Some(lease))
 }
 
 /// Same as [`before_end`], for a service that need not have an original.
@@ -123,17 +107,10 @@ pub(crate) async fn end_family(
     end: &End,
     with_volumes: bool,
 ) -> Result<Lease> {
-    let lease = inventories
-        .site
-        .lock(ClusterLock::Copies(family.clone()))
-        .await?;
-    end_all(
-        inventories,
-        &derived(inventories, &family),
-        end,
-        with_volumes,
-    )
-    .await?;
+    let lock = ClusterLock::Copies(family.clone());
+    let lease = inventories.site.lock(lock).await?;
+    let copies = derived(inventories, &family);
+    end_all(inventories, &copies, end, with_volumes).await?;
     Ok(lease)
 }
 
@@ -145,16 +122,13 @@ async fn end_all(
     with_volumes: bool,
 ) -> Result<()> {
     let ends = copies.iter().map(|(node, copy)| async move {
-        if let Some(engine) = node
-            .engine
-            .as_ref()
-            .filter(|_| node.is(EngineInfo::responds))
-            && end_one(engine, &copy.id, end, with_volumes)
-                .await
-                .unless(Fault::Unavailable)?
-                .is_some()
+        if let Some(engine) = &node.engine
+            && node.is(EngineInfo::responds)
         {
-            return Ok(());
+            match end_one(engine, &copy.id, end, with_volumes).await {
+                Err(error) if error.fault == Fault::Unavailable => {}
+                result => return result.unless(Fault::NotFound).map(drop),
+            }
         }
         let removal = Removal {
             with_volumes,
@@ -166,27 +140,18 @@ async fn end_all(
 }
 
 async fn end_one(engine: &Engine, id: &ContainerId, end: &End, with_volumes: bool) -> Result<()> {
-    let apply = async {
-        match end {
-            End::Stop(parameters) => {
-                engine.act(Verb::Stop, id, parameters).await?;
-                engine.announce_container(id).await
-            }
-            End::Removal { is_forced } => {
-                if !is_forced {
-                    engine.stop(id).await?;
-                }
-                engine
-                    .remove(
-                        id,
-                        RemovalOptions {
-                            with_volumes,
-                            ..RemovalOptions::FORCED
-                        },
-                    )
-                    .await
-            }
+    match end {
+        End::Stop(parameters) => {
+            engine.act(Verb::Stop, id, parameters).await?;
+            engine.announce_container(id).await
         }
-    };
-    apply.await.unless(Fault::NotFound).map(drop)
+        End::Removal { is_forced } => {
+            if !is_forced {
+                engine.stop(id).await?;
+            }
+            let mut options = RemovalOptions::FORCED;
+            options.with_volumes = with_volumes;
+            engine.remove(id, options).await
+        }
+    }
 }

@@ -10,20 +10,17 @@ use arpanet_core::NodeAddr;
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
-use super::{derived, end_all};
+use super::{GRACEFUL_REMOVAL, derived, end_all};
 use crate::decisions::fit::Demands;
 use crate::decisions::fit::Purpose;
 use crate::decisions::workloads::{Need, name_of_copy, needs};
 use crate::docker::{Container, ContainerId, ContainerIdBuf, Mount};
 use crate::error::{Error, Result};
-use crate::model::{
-    AnyContainer, ContainerSummary, Generation, NO_PREDECESSOR, Order, Place, ServiceId,
-};
-use crate::services::recipe::Package;
+use crate::model::{AnyContainer, Generation, NO_PREDECESSOR, Order, Place, ServiceId};
+use crate::services::recipe::Arrival;
 use crate::services::reconciler::{Duty, Wake};
 use crate::services::relocation::survey;
 use crate::services::replacement::driver::Driver;
-use crate::services::replacement::ending::End;
 use crate::services::replacement::readiness;
 use crate::services::start::Inspected;
 use crate::services::successor::Receive;
@@ -57,18 +54,9 @@ async fn find_needs(
     let (nodes, removals) = (site.nodes(), inventories.removals());
     let mut demands = Demands::of(&inspected.settings());
     demands.purpose = Purpose::Derivation;
-    demands.architecture = nodes
-        .info(site.local.node)
-        .iter()
-        .map(|info| &*info.architecture)
-        .collect();
-    let mut all = needs(
-        (site.local.node, inspected),
-        &demands,
-        &hosts,
-        &nodes,
-        &removals,
-    );
+    demands.architecture = nodes.architecture(site.local.node).to_owned();
+    let original = (site.local.node, inspected as &dyn AnyContainer);
+    let mut all = needs(original, &demands, &hosts, &nodes, &removals);
     all.retain(|_, need| is_requested || !matches!(need, Need::Start(_)));
     Ok(all)
 }
@@ -84,71 +72,48 @@ async fn run(services: &Services, id: &ContainerId, is_requested: bool) -> Resul
     let needs = find_needs(services, original, is_requested).await?;
     let (updates, others): (Vec<_>, Vec<_>) =
         needs.iter().partition(|(_, need)| **need == Need::Update);
-    let earlier = site
-        .inventory()
-        .containers
-        .get(id)
-        .map(ContainerSummary::gaps)
-        .unwrap_or_default();
+    let earlier = site.inventory().containers.get(id).map(|own| own.gaps());
+    let earlier = earlier.unwrap_or_default();
     // After a failed update, only a client repeats it, because each attempt interrupts a copy.
-    let halted = updates
-        .iter()
-        .find_map(|(node, _)| earlier.get(node).filter(|_| !is_requested));
+    let failed_update = updates.iter().find_map(|(node, _)| earlier.get(node));
+    let halted = failed_update.filter(|_| !is_requested);
     let (mut gaps, mut failure) = (BTreeMap::new(), None);
     if !updates.is_empty()
         && halted.is_none()
         && let Err(cause) = readiness::wait_until_ready(&site.local, id).await?
     {
-        failure = Some(Error::conflict(format!(
-            "{} on {} {cause}",
-            original.name(),
-            site.local.name
-        )));
+        let (name, node) = (original.name(), &site.local.name);
+        failure = Some(Error::conflict(format!("{name} on {node} {cause}")));
     }
     for (node, need) in updates {
         if halted.is_none() && failure.is_none() {
-            failure = meet(services, original, *node, need)
-                .await
-                .err()
-                .filter(|error| !error.is_unavailable());
+            let result = meet(services, original, *node, need).await;
+            failure = result.err().filter(|error| !error.is_unavailable());
         }
         let reason = failure
             .as_ref()
             .map(|error| format!("keeps an earlier version, because {}", error.message));
         gaps.extend(reason.or(halted.cloned()).map(|reason| (*node, reason)));
     }
-    let attempts =
-        others
-            .into_iter()
-            .filter(|_| failure.is_none())
-            .map(|(node, need)| async move {
-                (*node, need, meet(services, original, *node, need).await)
-            });
-    let results = stream::iter(Vec::from_iter(attempts)).buffered(CONCURRENT_CREATIONS);
+    let attempt =
+        |(&node, need)| async move { (node, need, meet(services, original, node, need).await) };
+    let attempts = others.into_iter().filter(|_| failure.is_none());
+    let results =
+        stream::iter(Vec::from_iter(attempts.map(attempt))).buffered(CONCURRENT_CREATIONS);
     for (node, need, result) in results.collect::<Vec<_>>().await {
-        match (need, result) {
-            (Need::Impossible(reason), _) => {
-                drop(gaps.insert(node, format!("is missing, because its node {reason}")))
+        if let Need::Impossible(reason) = need {
+            gaps.insert(node, format!("is missing, because its node {reason}"));
+        } else if let Some(error) = result.err().filter(|error| !error.is_unavailable()) {
+            if *need == Need::Creation {
+                gaps.insert(node, format!("is missing, because {}", error.message));
             }
-            (_, Err(error)) if !error.is_unavailable() => {
-                gaps.extend(
-                    (*need == Need::Creation)
-                        .then(|| (node, format!("is missing, because {}", error.message))),
-                );
-                failure.get_or_insert(error);
-            }
-            _ => {}
+            failure.get_or_insert(error);
         }
     }
     // The further lines of an error are those of a log, which can have secrets.
     let shorten = |(node, reason): (NodeAddr, String)| {
-        (
-            node,
-            format!(
-                "{:.MAX_REASON_CHARACTERS$}",
-                reason.lines().next().unwrap_or_default()
-            ),
-        )
+        let line = reason.lines().next().unwrap_or_default();
+        (node, format!("{line:.MAX_REASON_CHARACTERS$}"))
     };
     let gaps = BTreeMap::from_iter(gaps.into_iter().take(MAX_GAPS).map(shorten));
     if gaps != earlier {
@@ -171,15 +136,13 @@ async fn meet(
         Need::Creation | Need::Update => Box::pin(replace(services, original, node)).await,
         Need::Start(id) => {
             let copy = engine.inspect(id).await?;
-            Inspected::new(inventories, engine, &copy)
-                .start(&[], &Parameters::default())
-                .await
-                .map(drop)
+            let copy = Inspected::new(inventories, engine, &copy);
+            copy.start(&[], &Parameters::default()).await.map(drop)
         }
         Need::Removal => {
             let mut own = derived(inventories, &original.family());
             own.retain(|(holder, _)| holder.address == node);
-            end_all(inventories, &own, &End::Removal { is_forced: false }, false).await
+            end_all(inventories, &own, &GRACEFUL_REMOVAL, false).await
         }
         Need::Impossible(_) => Ok(()),
     }
@@ -189,60 +152,44 @@ async fn meet(
 async fn replace(services: &Services, original: &Container, address: NodeAddr) -> Result<()> {
     let (site, inventories, nodes) = (&services.site, &services.inventories, services.site.nodes());
     let engine = nodes.live_engine(address)?;
-    let earlier = derived(inventories, &original.family())
-        .into_iter()
-        .find(|(node, _)| node.address == address);
-    let name = match earlier {
+    let copies = derived(inventories, &original.family());
+    let name = match copies.iter().find(|(node, _)| node.address == address) {
         Some((_, copy)) => copy.replica().to_owned(),
-        None => nodes
-            .get(address)
-            .map(|node| name_of_copy(original.name(), node))
-            .unwrap_or_default(),
+        None => name_of_copy(original.name(), &engine.name, address),
     };
-    let mut package = Package::for_copies(site, original.clone()).await?;
-    package.send_images(&services.images, engine).await?;
+    let arrival = Arrival::for_copies(site, original.clone()).await?;
+    let mut arrival = arrival.with_images_on(services, engine).await?;
     let mut driver = Driver::lock(inventories, ServiceId::Single(name.to_string())).await?;
     let members = driver.settle().await?;
-    let recipe = &mut package.arrival.recipe;
+    let recipe = &mut arrival.recipe;
     (recipe.id, recipe.addresses) = (NO_PREDECESSOR.to_owned(), Vec::new());
     let mut order = Order::Failover;
     if let Some(member) = members.iter().find(|member| member.place == Place::Current) {
         let predecessor = nodes.live_engine(member.node)?.inspect(&member.id).await?;
         if member.node != address || predecessor.family() != original.family() {
-            return Err(Error::conflict(format!(
-                "another container has the name {name}"
-            )));
+            let message = format!("another container has the name {name}");
+            return Err(Error::conflict(message));
         } else if predecessor.labels().original() == original.labels().original() {
             return Ok(());
         }
-        let is_inherited = |old: &Mount| {
-            old.is_anonymous()
-                && original
-                    .mounts()
-                    .iter()
-                    .any(|own| own.is_anonymous() && own.target == old.target)
-        };
-        recipe.volumes = predecessor
-            .mounts()
-            .into_iter()
-            .filter(is_inherited)
-            .collect();
-        (recipe.id, recipe.addresses) = (
-            member.id.clone(),
-            addresses::of_predecessor(site, &predecessor),
-        );
+        let mounts = original.mounts();
+        recipe.volumes = predecessor.mounts();
+        recipe.volumes.retain(|old| {
+            let is_inherited = |own: &Mount| own.is_anonymous() && own.target == old.target;
+            old.is_anonymous() && mounts.iter().any(is_inherited)
+        });
+        recipe.id = member.id.clone();
+        recipe.addresses = addresses::of_predecessor(site, &predecessor);
         order = Order::MoveStopFirst;
     }
     recipe.name = name;
     let generation = Generation::after(members.iter().map(|member| member.generation), order);
-    let successor = engine
-        .ask(Receive::with(generation, &package.arrival))
-        .await?;
+    let successor = engine.ask(Receive::with(generation, &arrival)).await?;
     driver.take_over(engine, &successor).await
 }
 
 /// An original that runs on this node.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Constructor)]
 struct Watched {
     inspected: Container,
     /// The needs and the time of the last attempt.
@@ -257,44 +204,30 @@ impl Duty for Originals {
     async fn pass(&mut self, services: &Arc<Services>) -> Wake {
         let (site, mut earlier) = (&services.site, std::mem::take(&mut self.0));
         let inventory = site.inventory();
-        let originals = Vec::from_iter(
-            inventory
-                .containers
-                .values()
-                .filter(|known| known.workload().has_derived() && known.is_serving()),
-        );
+        let mut originals = Vec::from_iter(inventory.containers.values());
+        originals.retain(|known| known.workload().has_derived() && known.is_serving());
         for known in &originals {
             let Some(mut watched) = earlier.remove(&known.id) else {
-                let inspected = site.local.inspect(&known.id).await;
-                self.0.extend(inspected.map(|inspected| {
-                    (
-                        known.id.clone(),
-                        Watched {
-                            inspected,
-                            attempt: None,
-                        },
-                    )
-                }));
+                if let Ok(inspected) = site.local.inspect(&known.id).await {
+                    self.0
+                        .insert(known.id.clone(), Watched::new(inspected, None));
+                }
                 continue;
             };
-            let needs = find_needs(services, &watched.inspected, false)
-                .await
-                .unwrap_or_default();
+            let needs = find_needs(services, &watched.inspected, false).await;
+            let (needs, unit) = (needs.unwrap_or_default(), known.unit());
             let is_repetition =
                 |(last, time): &(Needs, Instant)| *last == needs && time.elapsed() < RETRY_INTERVAL;
             if needs.is_empty() && known.gaps().is_empty() {
                 watched.attempt = None;
             } else if !watched.attempt.as_ref().is_some_and(is_repetition)
-                && let Ok(lock) = site
-                    .mutex(LocalLock::Resumption(&known.unit()))
-                    .try_lock_owned()
+                && let Ok(lock) = site.mutex(LocalLock::Resumption(&unit)).try_lock_owned()
             {
-                let (shared, id, name) =
-                    (Arc::clone(services), known.id.clone(), known.name.clone());
+                let (shared, known) = (Arc::clone(services), (*known).clone());
                 watched.attempt = Some((needs, Instant::now()));
                 site.spawn(async move {
-                    if let Err(error) = Box::pin(run(&shared, &id, false)).await {
-                        tracing::warn!(container = name.as_str(), fault = ?error.fault, "could not give all nodes a copy of a global service");
+                    if let Err(error) = Box::pin(run(&shared, &known.id, false)).await {
+                        tracing::warn!(container = known.name.as_str(), fault = ?error.fault, "could not give all nodes a copy of a global service");
                     }
                     drop(lock);
                 });

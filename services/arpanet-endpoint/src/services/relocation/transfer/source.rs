@@ -15,14 +15,13 @@ use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::Disk;
 use crate::model::{AnyContainer, Transfer};
-use crate::services::recipe::{Arrival, Package, Recipe};
+use crate::services::recipe::{Arrival, Recipe};
 use crate::services::removals::STUCK_TIME;
 use crate::services::{Services, spares, start};
 use crate::transport::store::{self, Stored};
 use crate::transport::{
     ClusterLock, Engine, RemovalOptions, Reporter, Site, Streamed, outlast_prunes,
 };
-
 use crate::volumes::disk::{self, LocalVolume};
 use crate::volumes::location;
 use crate::volumes::{Usage, backup};
@@ -117,9 +116,8 @@ async fn pack(
     party: &[ContainerIdBuf],
     target: &Engine,
 ) -> Result<Arrival> {
-    let mut package = Package::for_transfer(services, inspected, party).await?;
-    package.send_images(&services.images, target).await?;
-    Ok(package.arrival)
+    let arrival = Arrival::for_transfer(services, inspected, party).await?;
+    arrival.with_images_on(services, target).await
 }
 
 impl Departure {
@@ -381,8 +379,8 @@ impl Departure {
 
     /// Asks the target until it has installed everything, has refused that, or is no member any more.
     async fn deliver(&self, site: &Site, mut client: Option<&Reporter>) -> Result<Started> {
-        let (started, to, mut is_checked) =
-            (Instant::now(), self.shipment.transfer.to, client.is_some());
+        let (started, to) = (Instant::now(), self.shipment.transfer.to);
+        let mut is_checked = client.is_some();
         loop {
             let nodes = site.nodes();
             let node = (nodes.get(to))
@@ -454,9 +452,9 @@ impl Departure {
             let is_stuck = since.elapsed() >= STUCK_TIME && !error.is_unavailable();
             if is_stuck {
                 inventories.report_stuck(&object, Some(&error)).await;
-                client
-                    .take()
-                    .inspect(|client| client.end_early(Ok(started)));
+                if let Some(client) = client.take() {
+                    client.end_early(Ok(started));
+                }
             }
             sleep(if is_stuck { STUCK_TIME } else { RETRY_INTERVAL }).await;
         }

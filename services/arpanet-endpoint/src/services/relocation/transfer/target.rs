@@ -14,12 +14,11 @@ use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::{Inventories, Owner, StoredState};
 use crate::keepers;
 use crate::model::{AnyContainer, Generation, Order, Removal, Transfer};
-use crate::services::recipe::{Arrival, Recipe};
+use crate::services::recipe::Arrival;
 use crate::services::successor::Successor;
 use crate::services::{Services, addresses, spares, start};
 use crate::transport::requests::Refresh;
 use crate::transport::{LocalLock, RemovalOptions, Reporter, Site, Streamed, retry_if_missing};
-
 use crate::volumes::disk::{self, LocalVolume, Staging, staging_name};
 
 /// The file beside the data of a verified copy, until the receipt. It has the id of the transfer.
@@ -151,24 +150,20 @@ async fn accept(services: &Services, shipment: Shipment) -> Result<()> {
     // The earlier id and the name of each container so far. Owners precede their sidecars.
     let mut earlier = Vec::<(ContainerIdBuf, ContainerNameBuf)>::new();
     for ((mut arrival, should_run), [_, key]) in containers.into_iter().zip(&transfer.containers) {
-        let Recipe {
-            id, name, settings, ..
-        } = &mut arrival.recipe;
-        let is_owner = |(id, name): &(ContainerIdBuf, ContainerNameBuf)| {
-            settings
-                .owner()
-                .is_some_and(|owner| id.starts_with(owner) || *name == owner)
-        };
-        if let Some(index) = earlier.iter().position(is_owner) {
-            settings.set_owner(&ids[index]);
+        let recipe = &mut arrival.recipe;
+        let name = recipe.name.clone();
+        if let Some(owner) = recipe.settings.owner()
+            && let Some(index) =
+                (earlier.iter()).position(|(id, name)| id.starts_with(owner) || *name == owner)
+        {
+            recipe.settings.set_owner(&ids[index]);
         }
-        earlier.push((id.clone(), name.clone()));
+        earlier.push((recipe.id.clone(), name.clone()));
         let order = match should_run {
             true => Order::MoveStopFirst,
             false => Order::MoveStopped,
         };
-        let generation = Generation::after(Generation::of(arrival.recipe.settings.labels()), order);
-        let name = arrival.recipe.name.clone();
+        let generation = Generation::after(Generation::of(recipe.settings.labels()), order);
         remove_unstarted(inventories, key).await?;
         let successor = Successor {
             key: key.clone(),

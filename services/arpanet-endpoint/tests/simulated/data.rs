@@ -5,7 +5,7 @@ use arpanet_testkit::engine::filters;
 use serde_json::{Value, json};
 
 use crate::client::{Service, assert_refused};
-use crate::cluster::SimulatedCluster;
+use crate::cluster::{SimulatedCluster, wait};
 
 #[tokio::test(start_paused = true)]
 async fn a_path_stays_with_its_node_until_it_is_deleted_there() {
@@ -163,6 +163,27 @@ async fn the_label_of_the_hint_frees_a_cache() {
             &["400", "true or false"],
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_node_removes_a_lost_container_that_has_a_successor() {
+    let cluster = SimulatedCluster::start().await;
+    let cache = Service::with_anonymous_volume("cache");
+    start_on_second_host(&cluster, &cache).await;
+    let (entry, other) = (cluster.docker(0), cluster.docker(2));
+    let old = cluster.hosts[1].containers().remove(0).id;
+    cluster.cut(1).await;
+    assert_refused(other.act("stop", &old).await, &["unreachable"]);
+    assert_refused(other.remove(&old, "").await, &["can still be running"]);
+
+    let successor = cache.label("arpanet.disposable", "true").container(1);
+    let name = format!("{}_shop-cache-1", &old[..12]);
+    entry.create(&name, &successor).await.unwrap();
+    other.act("stop", &old).await.unwrap();
+    other.remove(&old, "").await.unwrap();
+    cluster.heal().await;
+    wait(5).await;
+    assert!(cluster.hosts[1].containers().iter().all(|it| it.id != old));
 }
 
 #[tokio::test(start_paused = true)]

@@ -96,12 +96,8 @@ pub(crate) async fn wait_on(site: &Site, engine: &Engine, name: &str) -> Result<
     let copied = async {
         while let Some(network) = site.cluster.engine_network(name) {
             let subnet = network.net.to_string();
-            if engine
-                .networks
-                .lock()
-                .get(name)
-                .is_some_and(|(time, seen)| *seen == subnet && time.elapsed() < RECALL_TIME)
-            {
+            let noted = engine.networks.lock().get(name).cloned();
+            if noted.is_some_and(|(time, seen)| seen == subnet && time.elapsed() < RECALL_TIME) {
                 break;
             }
             let inspection = engine.get(&format!("/networks/{name}")).await;
@@ -120,10 +116,8 @@ pub(crate) async fn wait_on(site: &Site, engine: &Engine, name: &str) -> Result<
 pub(crate) fn note_copy(engine: &Engine, copy: &Value) {
     let mut seen = engine.networks.lock();
     seen.retain(|_, (time, _)| time.elapsed() < RECALL_TIME);
-    seen.insert(
-        copy["Name"].text().to_owned(),
-        (Instant::now(), subnet_of(copy).to_owned()),
-    );
+    let (name, subnet) = (copy["Name"].text(), subnet_of(copy));
+    seen.insert(name.to_owned(), (Instant::now(), subnet.to_owned()));
 }
 
 fn subnet_of(copy: &Value) -> &str {

@@ -65,11 +65,8 @@ impl Discovered {
             changed.members.insert(*node);
         })?;
         drain(&mut self.record_changes, records, waker, |(node, key)| {
-            changed
-                .records
-                .entry(*node)
-                .or_default()
-                .insert(key.clone());
+            let keys = changed.records.entry(*node).or_default();
+            keys.insert(key.clone());
         })
     }
 

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::application::EngineFault;
-use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::Inventories;
@@ -43,27 +42,21 @@ impl EngineHealth {
 
 pub(super) async fn run(inventories: Arc<Inventories>) {
     let (site, health) = (&inventories.site, &inventories.health);
+    let pause = |has_failed: bool, interval: Duration| match has_failed {
+        true => sleep(RECHECK_INTERVAL),
+        false => sleep(interval),
+    };
     let probe_engine = async {
         loop {
             let is_frozen = site.local.hangs_at("/_ping", PING_TIMEOUT).await;
             record(&inventories, |health| health.is_frozen = is_frozen).await;
-            sleep(if is_frozen {
-                RECHECK_INTERVAL
-            } else {
-                PING_INTERVAL
-            })
-            .await;
+            pause(is_frozen, PING_INTERVAL).await;
         }
     };
     let probe_runtime = async {
         let mut is_hung = false;
         loop {
-            sleep(if is_hung {
-                RECHECK_INTERVAL
-            } else {
-                VERSION_INTERVAL
-            })
-            .await;
+            pause(is_hung, VERSION_INTERVAL).await;
             let has_containerd = (site.inventory().info.as_ref()).is_some_and(|it| !it.is_podman);
             is_hung = has_containerd && site.local.hangs_at("/version", VERSION_TIMEOUT).await;
             record(&inventories, |health| health.is_runtime_hung = is_hung).await;
@@ -72,16 +65,12 @@ pub(super) async fn run(inventories: Arc<Inventories>) {
     let probe_disk = async {
         loop {
             sleep(DISK_INTERVAL).await;
-            let directory = data_directory(health);
+            let directory = health.lock().data_directory.clone();
             let is_full = !directory.is_empty() && site.host.is_full(&directory).await;
             record(&inventories, |health| health.is_disk_full = is_full).await;
         }
     };
     tokio::join!(probe_engine, probe_runtime, probe_disk);
-}
-
-fn data_directory(health: &Mutex<EngineHealth>) -> String {
-    health.lock().data_directory.clone()
 }
 
 async fn record(inventories: &Inventories, change: impl FnOnce(&mut EngineHealth)) {

@@ -32,9 +32,8 @@ struct Entry {
 
 impl LastSeen {
     pub(super) fn get(&self, id: &ContainerId) -> Option<Container> {
-        serde_json::from_str(&self.0.get(id)?.listed)
-            .ok()
-            .map(Container::new)
+        let listed = serde_json::from_str(&self.0.get(id)?.listed);
+        listed.ok().map(Container::new)
     }
 
     /// Replaces the containers that a list has requested by those that it has returned.
@@ -45,12 +44,11 @@ impl LastSeen {
     ) {
         self.0.retain(|id, _| !was_requested(id));
         for container in list {
-            let (image_id, listed) = (
-                container.image_id().to_owned(),
-                container.json.to_string().into(),
-            );
-            self.0
-                .insert(container.id().to_owned(), Entry { image_id, listed });
+            let entry = Entry {
+                image_id: container.image_id().to_owned(),
+                listed: container.json.to_string().into(),
+            };
+            self.0.insert(container.id().to_owned(), entry);
         }
     }
 }
@@ -78,21 +76,14 @@ impl Inventories {
 
     /// Returns the ids of the images of these containers.
     pub(crate) fn listed_images(&self) -> BTreeSet<String> {
-        let entries = self.last_seen.lock();
-        entries
-            .0
-            .values()
-            .map(|entry| entry.image_id.clone())
-            .collect()
+        let entries = &self.last_seen.lock().0;
+        entries.values().map(|it| it.image_id.clone()).collect()
     }
 
     /// Handles [`ListLastSeen`].
     pub(crate) fn last_seen(&self) -> Vec<Value> {
-        let entries = self.last_seen.lock();
-        let parsed = entries
-            .0
-            .values()
-            .map(|entry| serde_json::from_str(&entry.listed));
+        let entries = &self.last_seen.lock().0;
+        let parsed = entries.values().map(|it| serde_json::from_str(&it.listed));
         parsed.flatten().collect()
     }
 }

@@ -184,18 +184,12 @@ impl LocalInventory {
         let mut ended = BTreeMap::new();
         for id in BTreeSet::from_iter(running.chain(&changes.unsettled)) {
             if !changes.removed.contains(id) {
-                ended.insert(
-                    &**id,
-                    inspect(inventories, id)
-                        .await?
-                        .filter(|it| !it.is_running()),
-                );
+                let inspected = inspect(inventories, id).await?;
+                ended.insert(&**id, inspected.filter(|it| !it.is_running()));
             }
         }
-        let (engine, mut ids) = (
-            &inventories.site.local,
-            &changes.container_ids - &changes.removed,
-        );
+        let engine = &inventories.site.local;
+        let mut ids = &changes.container_ids - &changes.removed;
         ids.retain(|id| unchanged.iter().all(|entry| entry.id() != *id));
         let mut list = match changes.all_containers {
             true => engine.containers(Selection::All).await?,
@@ -218,16 +212,13 @@ impl LocalInventory {
                     Some(known) => changes.are_untried && known.state() == ServingState::Created,
                     None => !changes.all_containers && !changes.are_dismissed,
                 };
-            inspections.push(
-                match needs_inspection(listed, known, changes.downtime.is_some()) {
-                    true if is_untried => Some(listed.clone()),
-                    true => match ended.remove(listed.id()).flatten() {
-                        Some(inspected) => Some(inspected),
-                        None => inspect(inventories, listed.id()).await?,
-                    },
-                    false => None,
-                },
-            );
+            let is_needed = needs_inspection(listed, known, changes.downtime.is_some());
+            inspections.push(match ended.remove(listed.id()).flatten() {
+                _ if !is_needed => None,
+                _ if is_untried => Some(listed.clone()),
+                None => inspect(inventories, listed.id()).await?,
+                inspected => inspected,
+            });
         }
 
         self.stops.extend(changes.stops.clone());
@@ -239,10 +230,8 @@ impl LocalInventory {
         for ((listed, inspected), data) in list.iter().zip(&inspections).zip(data) {
             let (id, name) = (listed.id(), listed.name());
             let since = self.unstarted.remove(id).map_or(now, |wait| wait.since);
-            let (has_exited, is_crash_loop) = {
-                let crashes = inventories.crashes.lock();
-                (crashes.has_exited(id), crashes.is_looping(id))
-            };
+            let has_exited = inventories.crashes.lock().has_exited(id);
+            let is_crash_loop = inventories.crashes.lock().is_looping(id);
             self.looping.extend(is_crash_loop.then(|| id.to_owned()));
             let observation = Observation {
                 has_exited,

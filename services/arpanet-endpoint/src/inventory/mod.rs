@@ -48,7 +48,7 @@ use self::records::Records;
 use crate::docker::{ContainerIdBuf, ContainerKey, ContainerKeyBuf, labels};
 use crate::error::{Error, Result};
 use crate::images::ImageCatalog;
-use crate::model::{Caller, Capability, DesiredState, DesiredStates};
+use crate::model::{Caller, Capability, DesiredState, DesiredStates, EngineInfo};
 use crate::model::{Inventory, Removal, Removals, Stop, Transfer, Transfers, Vanished};
 use crate::transport::{Nodes, Site, state_file};
 
@@ -125,7 +125,7 @@ pub(crate) struct Inventories {
     pub(crate) touched: parking_lot::Mutex<Touched>,
     /// The [keepers](crate::keepers) that have run without an event since their last check, and whether each can have an image or a volume of its own.
     pub(crate) running_keepers: parking_lot::Mutex<BTreeMap<String, bool>>,
-    /// See [`EngineInfo::joined`](crate::model::EngineInfo::joined).
+    /// See [`EngineInfo::joined`].
     pub(crate) joined: i64,
     stored: PersistedValue<StoredState>,
     local: tokio::sync::Mutex<LocalInventory>,
@@ -159,16 +159,12 @@ impl Inventories {
         let own = state.nodes.iter().find(|node| node.address == local);
         let mut inventory =
             own.map_or_else(Inventory::default, |own| records::decode(&own.records));
-        if inventory
-            .info
-            .iter()
-            .any(|info| info.capability() < Capability::DESIRED_STATE)
-        {
+        let capability = inventory.info.as_ref().map(EngineInfo::capability);
+        if capability.is_some_and(|own| own < Capability::DESIRED_STATE) {
             // An earlier release has run on this node since it has stored these states.
             let suspend = |state: &mut StoredState| {
-                Arc::make_mut(&mut state.desired)
-                    .values_mut()
-                    .for_each(DesiredState::suspend)
+                let states = Arc::make_mut(&mut state.desired).values_mut();
+                states.for_each(DesiredState::suspend)
             };
             stored.change(suspend).await?;
         }
@@ -237,9 +233,8 @@ impl Inventories {
             stops.extend(other.stops.iter().cloned());
         }
         stops.retain(|stop| {
-            let inventory = nodes
-                .get(stop.node)
-                .and_then(|node| node.inventory.as_ref());
+            let node = nodes.get(stop.node);
+            let inventory = node.and_then(|node| node.inventory.as_ref());
             inventory.is_some_and(|inventory| !inventory.settled.contains(&stop.id))
                 && !own.settled.contains(&stop.id)
         });

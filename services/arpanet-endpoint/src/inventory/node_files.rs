@@ -219,20 +219,11 @@ fn urgent_parts(inventory: &Inventory) -> impl PartialEq {
         containers, kept_networks: _, info, volumes, paths, removals, stops, failed_takeovers, stuck_removals, transfers, vanished, settled, desired,
     } = inventory;
     // Only the services of `apply` are repaired, so only their earlier states could bring a container back.
-    let repaired = Vec::from_iter(
-        desired
-            .values()
-            .filter(|state| state.versions.is_applied || !state.exists()),
-    );
+    let mut repaired = Vec::from_iter(desired.values());
+    repaired.retain(|state| state.versions.is_applied || !state.exists());
     let with_data = Vec::from_iter(containers.values().filter(|known| known.data.is_some()));
-    let reports = (
-        failed_takeovers,
-        stuck_removals,
-        vanished,
-        settled,
-        repaired,
-    );
-    (
-        with_data, info, volumes, paths, removals, stops, transfers, reports,
-    )
+    let data = (with_data, volumes, paths, transfers);
+    let commands = (removals, stops, settled, repaired);
+    let reports = (info, failed_takeovers, stuck_removals, vanished);
+    (data, commands, reports)
 }

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use arpanet_core::application::Cause;
-use arpanet_core::application::ServingState;
+use arpanet_core::application::{Cause, ServingState};
 use arpanet_core::health::ContainerHealth;
 use arpanet_core::label;
 use arpanet_core::runtime::NetRequest;
@@ -92,11 +91,9 @@ impl Observation<'_> {
         let has_stop = self.stopped_at.is_some()
             || self.is_dismissed
             || listed.exit_code().is_some_and(|code| code != 0);
+        let was_stopped_by_command = (self.previous).is_some_and(|old| old.is_stopped_by_command());
         let is_stopped_by_command = condition.state == ServingState::Stopped
-            && ((has_stop && !self.has_exited)
-                || self
-                    .previous
-                    .is_some_and(ContainerSummary::is_stopped_by_command));
+            && ((has_stop && !self.has_exited) || was_stopped_by_command);
         ContainerSummary {
             id: listed.id().to_owned(),
             name: listed.name().to_owned(),
@@ -115,10 +112,7 @@ impl Observation<'_> {
                 data,
                 rank: created.saturating_mul(1000),
                 protection: self.previous.and_then(|old| old.protection().cloned()),
-                gaps: self
-                    .previous
-                    .map(ContainerSummary::gaps)
-                    .unwrap_or_default(),
+                gaps: self.previous.map(|old| old.gaps()).unwrap_or_default(),
             }),
             data: first,
         }
@@ -135,29 +129,26 @@ impl Observation<'_> {
 
     fn condition(&self) -> Condition {
         let previous = self.previous.and_then(|old| old.details.as_ref());
-        let was = |state| previous.filter(|old| old.condition.state == state);
-        let was_stopped =
-            was(ServingState::Stopped).is_some_and(|old| old.finished == self.finished());
-        let is_stopped = was_stopped || self.is_dismissed;
+        let had_crashed = previous.is_some_and(|old| old.condition.state == ServingState::Crashed);
+        // A condition holds until the container has run again.
+        let unchanged = previous.filter(|old| old.finished == self.finished());
+        let unchanged = unchanged.map(|old| &old.condition);
+        let is_stopped =
+            self.is_dismissed || unchanged.is_some_and(|old| old.state == ServingState::Stopped);
         let Some(inspected) = self.inspected.filter(|_| !is_stopped) else {
             return self.condition_in_list();
         };
-        let is_interrupted = previous.is_some_and(|old| {
-            old.condition == Condition::interrupted() && old.finished == self.finished()
-        }) || self
-            .downtime
-            .is_some_and(|time| time.has_interrupted(inspected));
+        let is_interrupted = unchanged == Some(&Condition::interrupted())
+            || (self.downtime).is_some_and(|time| time.has_interrupted(inspected));
         match Defect::of(inspected, false) {
             Some(Defect::Exited(_)) if is_interrupted => Condition::interrupted(),
             Some(defect) if !self.has_ended_on_purpose(inspected, defect) => defect.condition(),
             // It has started since the list, and its event is on the way.
             None if inspected.is_running() => Condition::new(ServingState::Created),
-            None if !self.has_moved_stopped() => {
-                match self.is_abandoned || was(ServingState::Crashed).is_some() {
-                    true => Condition::caused(ServingState::Crashed, Cause::Interrupted),
-                    false => Condition::new(ServingState::Created),
-                }
-            }
+            None if !self.has_moved_stopped() => match self.is_abandoned || had_crashed {
+                true => Condition::caused(ServingState::Crashed, Cause::Interrupted),
+                false => Condition::new(ServingState::Created),
+            },
             _ => Condition::new(ServingState::Stopped),
         }
     }

@@ -102,9 +102,8 @@ async fn read_events(
     mut events: JsonLines,
 ) -> Result<()> {
     local::on_event(catalog, None).await;
-    let (queue, failed) = (&inventories.queue, |error| {
-        catalog.site.local.unreachable(&error)
-    });
+    let queue = &inventories.queue;
+    let failed = |error| catalog.site.local.unreachable(&error);
     while let Some(event) = events.next().await.map_err(failed)? {
         let (id, attributes) = (event["Actor"]["ID"].text(), &event["Actor"]["Attributes"]);
         match (event["Type"].text(), attributes["container"].as_str()) {
@@ -207,9 +206,7 @@ async fn engine_info(inventories: &Inventories) -> Result<EngineInfo> {
     let parse = |field: &str| version[field].text().parse().ok();
     let max = parse("ApiVersion").ok_or_else(|| Error::internal("the engine has no version"))?;
     let min = parse("MinAPIVersion").unwrap_or(ApiVersion(1, 24));
-    info["DockerRootDir"]
-        .text()
-        .clone_into(&mut inventories.health.lock().data_directory);
+    inventories.health.lock().data_directory = info["DockerRootDir"].text().to_owned();
     let mut components = version["Components"].items().iter();
     Ok(EngineInfo {
         version: version["Version"].text().to_owned(),
@@ -236,13 +233,11 @@ async fn engine_info(inventories: &Inventories) -> Result<EngineInfo> {
 /// Applies changes to the local inventory, and publishes it.
 async fn refresh(inventories: &Inventories, changes: Changes) -> Result<()> {
     let local = &mut *inventories.local.lock().await;
-    let ids = changes.container_ids.clone();
-    inventories.queue.skip(&ids);
+    let (queue, ids) = (&inventories.queue, changes.container_ids.clone());
+    queue.skip(&ids);
     // A request for this refresh can be cancelled, or fail.
     let unread = scopeguard::guard((), |()| {
-        inventories
-            .queue
-            .add(|changes| changes.container_ids.extend(ids))
+        queue.add(|changes| changes.container_ids.extend(ids))
     });
     local.update(inventories, changes).await?;
     scopeguard::ScopeGuard::into_inner(unread);
@@ -256,7 +251,7 @@ async fn refresh(inventories: &Inventories, changes: Changes) -> Result<()> {
         }
     }
     if local.needs_polling() {
-        inventories.queue.add(|_| {});
+        queue.add(|_| {});
     }
     publish(inventories, local).await
 }
@@ -288,10 +283,8 @@ impl Inventories {
         let (local, id) = (self.local.lock().await, inspected.id());
         let queued = self.queue.stop_time(id);
         let stopped_at = queued.max(local.stops.get(id).copied()).map(i128::from);
-        stopped_at
-            > inspected
-                .started_at()
-                .map(OffsetDateTime::unix_timestamp_nanos)
+        let started_at = inspected.started_at();
+        stopped_at > started_at.map(OffsetDateTime::unix_timestamp_nanos)
     }
 
     /// Publishes that this node has just removed a container from its engine.

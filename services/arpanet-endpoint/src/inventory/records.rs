@@ -103,12 +103,8 @@ pub(super) fn encode(inventory: &Inventory, earlier: &Records) -> Records {
     let settled = inventory.settled.iter().map(|id| (id, id));
     add_lists(&mut records, "settled", settled);
     add_lists(&mut records, "desired", &*inventory.desired);
-    for key in earlier.keys() {
-        if is_volatile(key) {
-            records
-                .entry(key.clone())
-                .or_insert_with(|| EMPTY_LIST.to_owned());
-        }
+    for key in earlier.keys().filter(|key| is_volatile(key)) {
+        records.entry(key.clone()).or_insert(EMPTY_LIST.to_owned());
     }
     let keys = records.keys().cloned().collect();
     let index = json!(Index { info, keys }).to_string();
@@ -227,6 +223,7 @@ pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inv
     let volumes = items::<VolumeSummary>(records, "volumes");
     let stuck_removals = items::<StuckRemoval>(records, "stuck-removals");
     let vanished = items::<Vanished>(records, "vanished");
+    let desired = items::<DesiredState>(records, "desired");
     Inventory {
         info: index.map(|index| index.info),
         containers: by_key(containers, |container| &container.id),
@@ -240,10 +237,7 @@ pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inv
         kept_networks: items(records, "kept-networks").collect(),
         vanished: by_key(vanished, |report| &report.id),
         settled: items(records, "settled").collect(),
-        desired: by_key(items::<DesiredState>(records, "desired"), |state| {
-            &state.name
-        })
-        .into(),
+        desired: by_key(desired, |state| &state.name).into(),
     }
 }
 

@@ -84,29 +84,21 @@ impl Snapshot {
 
     /// Returns the desired states, unless a member has an earlier release.
     pub(super) fn desired(&self) -> DesiredStates {
-        let mut infos = self
-            .members()
-            .filter_map(|member| member.inventory.info.as_ref());
+        let inventories = self.members().map(|member| &member.inventory);
+        let mut infos = inventories.clone().flat_map(|inventory| &inventory.info);
         match infos.all(|info| info.capability() >= Capability::DESIRED_STATE) {
-            true => merge_states(
-                self.members()
-                    .flat_map(|member| member.inventory.desired.values()),
-            ),
+            true => merge_states(inventories.flat_map(|inventory| inventory.desired.values())),
             false => DesiredStates::new(),
         }
     }
 
     /// Returns the hidden containers, and those that a client has stopped while they were lost.
     pub(super) fn without_traffic(&self) -> ContainerSet {
-        let mut selection = self.select();
-        for (source, container) in selection.remaining {
-            if self.removals.stops(container) {
-                selection
-                    .hidden
-                    .insert((source.node, container.name.to_string()));
-            }
-        }
-        selection.hidden
+        let selection = self.select();
+        let remaining = selection.remaining.into_iter();
+        let stopped = remaining.filter(|(_, container)| self.removals.stops(*container));
+        let names = stopped.map(|(source, container)| (source.node, container.name.to_string()));
+        names.chain(selection.hidden).collect()
     }
 
     pub(super) fn select(&self) -> Selection<'_> {

@@ -20,8 +20,7 @@ use super::discovered::Discovered;
 use super::node_files::{self, Backlog, Contents, NodeFiles};
 use super::records::{self, ContainerLists, Records};
 use super::{Inventories, StoredNode, vanished};
-use crate::model::DesiredState;
-use crate::model::Inventory;
+use crate::model::{DesiredState, Inventory};
 use crate::transport::{Engine, Node, NodeSource, Nodes, Route};
 
 /// How often the roster is read while a node is away. Discovery reports no change when a stopped node is forgotten.
@@ -156,10 +155,8 @@ impl Tracker {
         let mut patches = BTreeMap::new();
         for (address, keys) in &changed.records {
             let stored = &self.seen.get(address)?.stored.records;
-            patches.insert(
-                *address,
-                records::replaced_lists(*address, published, stored, keys)?,
-            );
+            let replaced = records::replaced_lists(*address, published, stored, keys)?;
+            patches.insert(*address, replaced);
         }
         let mut nodes = Nodes::clone(&self.inventories.site.nodes.borrow());
         for (address, replaced) in patches {
@@ -168,12 +165,8 @@ impl Tracker {
             {
                 let earlier = Arc::clone(&seen.inventory);
                 let inventory = Arc::make_mut(&mut seen.inventory);
-                records::patch(
-                    inventory,
-                    &mut seen.stored.records,
-                    &mut seen.lists,
-                    replaced,
-                );
+                let stored = &mut seen.stored.records;
+                records::patch(inventory, stored, &mut seen.lists, replaced);
                 let is_urgent = node_files::is_urgent(&earlier, inventory);
                 node.inventory = Some(Arc::clone(&seen.inventory));
                 self.note_change(address, is_urgent);
@@ -267,10 +260,8 @@ impl Tracker {
         key: Option<NodePublicKey>,
         is_up: bool,
     ) -> Option<Arc<Inventory>> {
-        let earlier = self
-            .seen
-            .get(&address)
-            .filter(|node| key.is_none() || node.stored.key == key);
+        let seen = self.seen.get(&address);
+        let earlier = seen.filter(|node| key.is_none() || node.stored.key == key);
         let earlier = earlier.map(|node| Arc::clone(&node.inventory));
         if !self.discovered.changed.contains(address) && earlier.is_some() {
             return earlier;
@@ -291,15 +282,13 @@ impl Tracker {
     /// Makes sure that the desired states of another node outlast a change of its inventory.
     fn keep_desired_states(&self, node: NodeAddr, old: &Inventory, new: &Inventory) {
         let is_kept = |copy: &&DesiredState| {
-            new.desired
-                .get(&copy.name)
-                .is_some_and(|later| later == *copy || later.includes(copy))
+            let later = new.desired.get(&copy.name);
+            later.is_some_and(|later| later == *copy || later.includes(copy))
         };
         let dropped = Vec::from_iter(old.desired.values().filter(|copy| !is_kept(copy)).cloned());
         if !dropped.is_empty() && node != self.inventories.site.local.node {
-            self.inventories
-                .site
-                .spawn(Arc::clone(&self.inventories).adopt_lost(dropped));
+            let adoption = Arc::clone(&self.inventories).adopt_lost(dropped);
+            self.inventories.site.spawn(adoption);
         }
     }
 
@@ -323,10 +312,8 @@ impl Tracker {
             self.note_change(address, true);
             self.retire(earlier);
         }
-        let (stored, none) = (
-            seen.as_ref().map(|node| &node.stored.records),
-            Records::new(),
-        );
+        let stored = seen.as_ref().map(|node| &node.stored.records);
+        let none = Records::new();
         let merged = records::of_node(address, &self.discovered.records, stored.unwrap_or(&none));
         let records = merged
             .or_else(|| stored.cloned())

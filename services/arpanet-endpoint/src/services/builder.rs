@@ -11,8 +11,7 @@ use crate::docker::{
 };
 use crate::error::Result;
 use crate::files::uploads::{self, Upload};
-use crate::model::AnyContainer;
-use crate::model::Caller;
+use crate::model::{AnyContainer, Caller};
 use crate::networks;
 use crate::transport::store::{self, Stored};
 use crate::transport::{Engine, Parameters, RemovalOptions, Site, peer_requests};
@@ -128,17 +127,16 @@ impl Blueprint<'_> {
 
     /// A full disk or an earlier release must not fail a creation. A move then uses the inspection.
     async fn remember(&self, engine: &Engine) {
+        if self.purpose == Purpose::Restoration {
+            return;
+        }
+        let image = |id: &str| (self.settings.image().to_owned(), id.to_owned());
         let request = StoredRequest {
             version: self.parameters.version,
             settings: self.settings.clone(),
-            images: BTreeMap::from_iter(
-                self.image_id
-                    .map(|id| (self.settings.image().to_owned(), id.to_owned())),
-            ),
+            images: BTreeMap::from_iter(self.image_id.map(image)),
         };
-        if self.purpose != Purpose::Restoration {
-            let key = self.settings.labels().key();
-            let _ = engine.ask(Remember::with(key, &request)).await;
-        }
+        let key = self.settings.labels().key();
+        let _ = engine.ask(Remember::with(key, &request)).await;
     }
 }

@@ -16,8 +16,7 @@ use crate::docker::{Container, ContainerKeyBuf, labels};
 use crate::error::{Error, Fault, Result};
 use crate::files::copies;
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, Place, Removal};
-use crate::model::{Found, ServiceId};
+use crate::model::{AnyContainer, Found, Place, Removal, ServiceId};
 use crate::networks;
 use crate::transport::{
     ClusterLock, Engine, Lease, RETRY_INTERVAL, RemovalOptions, Site, retry_if_missing,

@@ -55,10 +55,8 @@ pub(super) fn ports_of(
     let on_all_nodes = BTreeSet::from_iter(without_home.map(|entry| entry.port));
     let (nodes, mut all) = (site.nodes(), BTreeMap::<_, BTreeSet<_>>::new());
     for owner in nodes.iter() {
-        for container in owner
-            .containers()
-            .filter(|known| !known.workload().serves_own_host())
-        {
+        let containers = owner.containers();
+        for container in containers.filter(|known| !known.workload().serves_own_host()) {
             let labels = container.labels();
             let published = labels.home_ports();
             let (home, ports) = match published.filter(|_| !labels.is_set(labels::PORTS)) {
@@ -74,9 +72,8 @@ pub(super) fn ports_of(
                 false => container.name.as_str(),
             };
             for port in ports.difference(&on_all_nodes).filter(|_| home == node) {
-                all.entry(name.to_owned())
-                    .or_default()
-                    .insert(port.to_string());
+                let of_name = all.entry(name.to_owned()).or_default();
+                of_name.insert(port.to_string());
             }
         }
     }

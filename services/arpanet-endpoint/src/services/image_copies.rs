@@ -49,10 +49,9 @@ impl Duty for ImageCopies {
             {
                 if !copy.was_used {
                     let mut table = catalog.tags.lock().await;
-                    table
-                        .copies
-                        .entry(id.clone())
-                        .and_modify(|copy| copy.was_used = true);
+                    if let Some(copy) = table.copies.get_mut(id) {
+                        copy.was_used = true;
+                    }
                     catalog.tags.store(&table).await;
                 }
                 continue;
@@ -61,9 +60,7 @@ impl Duty for ImageCopies {
                 since: Instant::now(),
                 attempted: None,
             });
-            let may_retry = unused
-                .attempted
-                .is_none_or(|time| time.elapsed() >= RETRY_INTERVAL);
+            let may_retry = (unused.attempted).is_none_or(|time| time.elapsed() >= RETRY_INTERVAL);
             if may_retry
                 && is_obsolete(&table, id, unused.since.elapsed())
                 && !catalog.is_reserved(id)
@@ -86,11 +83,9 @@ fn is_obsolete(table: &TagTable, id: &str, unused: Duration) -> bool {
     let (copy, is_overdue) = (&table.copies[id], unused >= GRACE_TIME);
     let has_later_version = |name: &String| {
         table.tags.iter().any(|(other, tag)| {
-            let is_later = table
-                .copies
-                .get(&tag.local_id)
-                .is_some_and(|it| it.arrived > copy.arrived);
-            is_later && repository(other) == repository(name)
+            let other_copy = table.copies.get(&tag.local_id);
+            other_copy.is_some_and(|it| it.arrived > copy.arrived)
+                && repository(other) == repository(name)
         })
     };
     let names = table.tags.iter().filter(|(_, tag)| tag.local_id == id);
@@ -109,11 +104,8 @@ async fn remove(services: &Services, id: &str) -> Result<()> {
         let Some(original) = known.copies.get(id).and_then(|copy| copy.original) else {
             return Ok(());
         };
-        let found = site
-            .nodes()
-            .live_engine(original)?
-            .ask(InspectImage::with(*name))
-            .await?;
+        let holder = site.nodes().live_engine(original)?.clone();
+        let found = holder.ask(InspectImage::with(*name)).await?;
         if found.is_made_copy || found.tagging().as_ref() < Some(&tag.tagging) {
             return Ok(());
         }

@@ -203,17 +203,15 @@ async fn find_holder<'a>(
 pub(crate) async fn check_planned(site: &Site, plan: &Plan, members: &[Member]) -> Result<()> {
     let ports = Ports::new(plan.replica(), &plan.settings);
     let home = plan.placed.port_home.unwrap_or(plan.placed.node);
-    let is_own = |container: &str| members.iter().any(|member| member.name == container);
+    let is_own = |entry: &IngressStatus| {
+        let mut names = entry.instances.iter().map(|own| own.container.as_str());
+        names.any(|name| members.iter().any(|member| member.name == name))
+    };
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     while !ports.all().is_empty() {
         let mut entries = entries(site, &ports).await;
         // The earlier version can have the port under another name.
-        entries.retain(|entry| {
-            !entry
-                .instances
-                .iter()
-                .any(|own| is_own(own.container.as_str()))
-        });
+        entries.retain(|entry| !is_own(entry));
         match find_holder(site, &ports, &entries, home).await? {
             None => break,
             Some(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,

@@ -46,10 +46,7 @@ struct History {
 
 impl History {
     fn observe(&mut self, known: &ContainerSummary) {
-        if self
-            .healthy_since
-            .is_some_and(|time| time.elapsed() >= RECOVERY_TIME)
-        {
+        if (self.healthy_since).is_some_and(|time| time.elapsed() >= RECOVERY_TIME) {
             (self.restarts, self.paused_until) = (0, None);
         }
         let since = |earlier: Option<Instant>, applies: bool| {
@@ -87,11 +84,8 @@ impl Duty for Restarts {
             let due = history.lock().due(delay);
             // An attempt that is under way has the other reference.
             if due.is_some_and(|time| time <= Instant::now()) && Arc::strong_count(&history) == 1 {
-                let (inventories, known, history) = (
-                    Arc::clone(&services.inventories),
-                    known.clone(),
-                    Arc::clone(&history),
-                );
+                let inventories = Arc::clone(&services.inventories);
+                let (known, history) = (known.clone(), Arc::clone(&history));
                 services.site.spawn(async move {
                     history.lock().paused_until = Some(Instant::now() + RETRY_INTERVAL);
                     if let Err(error) = restart_in_turn(&inventories, &known, &history).await {
@@ -99,10 +93,9 @@ impl Duty for Restarts {
                     }
                 });
             }
-            pauses.extend(due.map(|time| {
-                time.checked_duration_since(Instant::now())
-                    .filter(|pause| !pause.is_zero())
-                    .unwrap_or(RETRY_INTERVAL)
+            pauses.extend(due.map(|time| match time - Instant::now() {
+                Duration::ZERO => RETRY_INTERVAL,
+                pause => pause,
             }));
             self.histories.insert(known.id.clone(), history);
         }
@@ -118,10 +111,8 @@ async fn restart_in_turn(
 ) -> Result<()> {
     let (site, id) = (&inventories.site, &*known.id);
     let service = || ServiceId::of(&known.name, known.labels()).to_string();
-    let peers = known
-        .labels()
-        .membership()
-        .map_or_else(service, str::to_owned);
+    let group = known.labels().membership();
+    let peers = group.map_or_else(service, str::to_owned);
     let _turn = site.lock(ClusterLock::Restart(peers)).await?;
     if !restart(inventories, known).await? {
         return Ok(());

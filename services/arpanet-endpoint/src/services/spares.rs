@@ -19,8 +19,7 @@ use crate::docker::{
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::{Inventories, Owner, cause};
 use crate::keepers;
-use crate::model::Caller;
-use crate::model::{AnyContainer, ContainerSummary, Order, Place, temporary_name};
+use crate::model::{AnyContainer, Caller, ContainerSummary, Order, Place, temporary_name};
 use crate::transport::requests::Refresh;
 use crate::transport::store::{self, Stored};
 use crate::transport::{Engine, LocalLock, RemovalOptions, Selection, Site, outlast_prunes};
@@ -185,13 +184,8 @@ async fn restore(inventories: &Inventories, spare: &Container) -> Result<Option<
         // If a prune overtakes a rename, Docker keeps the new name reserved until its restart.
         Err(error) if error.fault == Fault::NameInUse && engine.lacks(&name).await => {
             let (replica, _) = Place::of(&name, spare.labels(), false);
-            successor::recreate(
-                site,
-                spare,
-                &temporary_name(spare.id(), ContainerName::new(replica)),
-                &Changes::default(),
-            )
-            .await?
+            let name = temporary_name(spare.id(), ContainerName::new(replica));
+            successor::recreate(site, spare, &name, &Changes::default()).await?
         }
         created => created?,
     };

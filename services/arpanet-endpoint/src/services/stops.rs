@@ -23,11 +23,8 @@ pub(super) struct PendingStops;
 impl Duty for PendingStops {
     async fn pass(&mut self, services: &Arc<Services>) -> Wake {
         let (site, inventories) = (&services.site, &services.inventories);
-        let (nodes, own, pending) = (
-            site.nodes(),
-            inventories.own(),
-            inventories.removals().stops,
-        );
+        let (nodes, own) = (site.nodes(), inventories.own());
+        let pending = inventories.removals().stops;
         let (mut done, mut pause) = (&own.stops - &pending, None);
         for stop in pending {
             let is_local = stop.node == site.local.node;

@@ -1,9 +1,9 @@
 //! Creates a container on this node that stands for an earlier one: for one of another node, or for one that a prune has removed.
 
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
 
 use super::builder::{Blueprint, Purpose};
 use super::recipe::{Arrival, Recipe};
@@ -15,8 +15,8 @@ use crate::docker::{
 use crate::error::Result;
 use crate::files::copies::{self, CopiedFiles};
 use crate::files::uploads;
-use crate::model::Workload;
 use crate::model::{AnyContainer, Generation, OriginalRequest, Stamp, policy, temporary_name};
+use crate::model::{ContainerSummary, Workload};
 use crate::transport::{Engine, Parameters, RemovalOptions, Site, peer_requests, retry_if_missing};
 
 /// The earliest ids that a restored container keeps, beside the latest one. The label must fit into its summary.
@@ -55,14 +55,11 @@ impl Successor<'_> {
         let (nodes, recipes) = (services.site.nodes(), std::mem::take(&mut recipe.sidecars));
         let sidecars = Vec::from_iter(recipes.into_iter().map(|sidecar| {
             let service = nodes.container(&sidecar.id).map(|(_, known)| known.unit());
-            let members = nodes
-                .containers()
-                .filter(|known| Some(known.unit()) == service);
+            let is_member = |known: &&ContainerSummary| Some(known.unit()) == service;
+            let members = nodes.containers().filter(is_member);
             let earlier = members.filter_map(AnyContainer::generation);
-            (
-                Self::new(Generation::after(earlier, self.generation.order)),
-                sidecar,
-            )
+            let generation = Generation::after(earlier, self.generation.order);
+            (Self::new(generation), sidecar)
         }));
         let keys = Vec::from_iter(sidecars.iter().map(|(sidecar, _)| sidecar.key.clone()));
         let id = self.create_one(services, recipe, &from, keys).await?;
@@ -145,9 +142,9 @@ impl Successor<'_> {
         let (labels, node) = (recipe.settings.labels(), &site.local.name);
         let current = |home| homes::current(&site.cluster, home, labels.key());
         let mut published = recipe.ports.clone();
-        published
-            .iter_mut()
-            .for_each(|ports| ports.home = current(ports.home));
+        if let Some(ports) = &mut published {
+            ports.home = current(ports.home);
+        }
         Stamp {
             key: self.key.clone(),
             replica: recipe.name.to_string(),
@@ -181,19 +178,13 @@ pub(super) async fn recreate(
     changes: &Changes,
 ) -> Result<ContainerIdBuf> {
     let (mut settings, mut original) = (spare.settings(), OriginalRequest::of(spare.labels()));
-    if let Some(owner) = changes
-        .owner
-        .as_deref()
-        .map(ContainerId::as_str)
-        .or(settings.owner())
-        .map(str::to_owned)
-    {
+    let new_owner = changes.owner.as_deref().map(ContainerId::as_str);
+    if let Some(owner) = new_owner.or(settings.owner()).map(str::to_owned) {
         settings.set_owner(&owner);
     }
-    changes
-        .labels
-        .iter()
-        .for_each(|(name, value)| settings.set_label(name, value));
+    for (name, value) in &changes.labels {
+        settings.set_label(name, value);
+    }
     for mount in spare.data_volumes() {
         settings.pin_volume(&mount, true);
     }

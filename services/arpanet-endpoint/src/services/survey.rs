@@ -8,8 +8,7 @@ use tokio::time::Instant;
 
 use super::{Services, addresses, homes};
 use crate::decisions::creation::{self, Plan};
-use crate::decisions::placed::Creation;
-use crate::decisions::placed::PlacedContainer;
+use crate::decisions::placed::{Creation, PlacedContainer};
 use crate::decisions::placement::Tie;
 use crate::decisions::request::ContainerRequest;
 use crate::decisions::survey::{ResolvedTie, Survey};
@@ -17,14 +16,11 @@ use crate::docker::{Container, ContainerKey, ContainerKeyBuf, Status};
 use crate::error::{Fault, Optional, Result};
 use crate::files::{self, paths};
 use crate::images::{ClusterImage, missing_image, require, resolve};
-use crate::inventory::Found;
-use crate::inventory::Inventories;
+use crate::inventory::{Found, Inventories};
 use crate::model::{AnyContainer, Dependencies};
 use crate::networks::LocalNetwork;
-use crate::transport::Selection;
-use crate::transport::{Node, Nodes};
-use crate::volumes::VolumeLocation;
-use crate::volumes::location;
+use crate::transport::{Node, Nodes, Selection};
+use crate::volumes::{VolumeLocation, location};
 
 /// A survey, with the connections that the creation of its container needs.
 #[derive(Debug)]

@@ -36,28 +36,21 @@ impl Duty for Sweep {
         };
         store::sweep(site, Stored::Recipe, is_deputy).await;
         let states = services.inventories.all_desired();
-        let templates = BTreeSet::from_iter(
-            states
-                .values()
-                .flat_map(|state| state.kept_revisions())
-                .map(|revision| &*revision.template),
-        );
+        let revisions = states.values().flat_map(|state| state.kept_revisions());
+        let templates = BTreeSet::from_iter(revisions.map(|revision| &*revision.template));
         store::sweep(site, Stored::Template, |digest| templates.contains(digest)).await;
         logs::sweep(site, &states).await;
         if inventory.info.is_some() {
             aside::remove_obsolete(services).await;
             let keys = BTreeSet::from_iter(inventory.containers.values().map(AnyContainer::key));
-            store::sweep(site, Stored::Request, |key| {
-                keys.contains(ContainerKey::new(key)) || services.aside.has(key)
-            })
-            .await;
-            for kind in [Stored::Uploads, Stored::Hook] {
-                store::sweep(site, kind, |id| {
-                    inventory.containers.contains_key(ContainerId::new(id))
-                        || services.aside.has(id)
-                })
-                .await;
-            }
+            let has_key =
+                |key: &str| keys.contains(ContainerKey::new(key)) || services.aside.has(key);
+            store::sweep(site, Stored::Request, has_key).await;
+            let has_id = |id: &str| {
+                inventory.containers.contains_key(ContainerId::new(id)) || services.aside.has(id)
+            };
+            store::sweep(site, Stored::Uploads, has_id).await;
+            store::sweep(site, Stored::Hook, has_id).await;
         }
         Wake::After(INTERVAL)
     }

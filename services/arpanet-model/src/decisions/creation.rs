@@ -1,7 +1,6 @@
 //! Decides on which node a container is created, and what must happen before and after that.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::replacement::Suffix;
 use arpanet_core::{ErrorKind, NodeAddr, label};
@@ -19,9 +18,9 @@ use super::ties::Ties;
 use super::{ownership, workloads};
 use crate::docker::{ContainerKey, ContainerNameBuf, Settings, Volume, is_anonymous};
 use crate::error::Result;
-use crate::model::VolumeLocation;
-use crate::model::{CopiedFiles, Found};
-use crate::model::{DataKind, Generation, Order, Stamp, data_of, policy};
+use crate::model::{
+    CopiedFiles, DataKind, Found, Generation, Order, Stamp, VolumeLocation, data_of, policy,
+};
 
 #[derive(Debug)]
 pub struct Plan {
@@ -92,11 +91,8 @@ pub fn plan(
             _ => error,
         })?;
     let node_name = survey.nodes.name(node);
-    let ports = publication.plan(
-        node,
-        key,
-        generation.is_some_and(|own| !own.order.stops_first()),
-    )?;
+    let starts_first = generation.is_some_and(|own| !own.order.stops_first());
+    let ports = publication.plan(node, key, starts_first)?;
     let files = (node != survey.entry && !ties.copies.is_empty()).then(|| CopiedFiles {
         id: key.to_owned(),
         source: survey.entry,
@@ -241,9 +237,7 @@ fn suggest_group(
     new: &PlacedContainer,
     placed_containers: &[PlacedContainer],
 ) -> Option<String> {
-    let similar = placed_containers
-        .iter()
-        .filter(|other| other.resembles(new));
+    let similar = placed_containers.iter().filter(|own| own.resembles(new));
     let services = BTreeSet::from_iter(similar.map(|other| &other.group));
     let is_last =
         survey.predecessor.is_none() || services.last().is_some_and(|last| **last < new.group);

@@ -12,14 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use super::moves::MoveCandidate;
 use super::placed::PlacedContainer;
-use super::placement::Tie;
-use super::placement::{Candidate, Constraint};
+use super::placement::{Candidate, Constraint, Tie};
 use super::request::ContainerRequest;
 use crate::docker::{ApiVersion, Settings, labels};
-use crate::model::Disk;
-use crate::model::Link;
-use crate::model::{AnyContainer, Capability, ContainerSummary, EngineInfo, policy};
-use crate::model::{Node, Nodes};
+use crate::model::{
+    AnyContainer, Capability, ContainerSummary, Disk, EngineInfo, Link, Node, Nodes, policy,
+};
 
 /// The memory that a new container is assumed to use, until its node has reported the real value.
 pub(super) const ASSUMED_MEMORY_BYTES: u64 = 128 << 20;
@@ -43,17 +41,13 @@ type Filter = fn(&Host, &Demands) -> Option<String>;
 const FILTERS: &[Filter] = &[
     cannot_replace,
     |host, demands| {
-        host.candidate
-            .obstacle
-            .clone()
-            .filter(|_| demands.purpose != Purpose::Derivation)
+        let obstacle = host.candidate.obstacle.clone();
+        obstacle.filter(|_| demands.purpose != Purpose::Derivation)
     },
     |host, demands| {
         let is_full = host.info.as_ref()?.fault() == Some(EngineFault::DiskFull);
-        host.candidate
-            .impairment
-            .clone()
-            .filter(|_| is_full && demands.purpose == Purpose::Succession)
+        let impairment = host.candidate.impairment.clone();
+        impairment.filter(|_| is_full && demands.purpose == Purpose::Succession)
     },
     lacks_api_version,
     |host, demands| {
@@ -62,30 +56,21 @@ const FILTERS: &[Filter] = &[
             .then(|| format!("has the architecture {architecture}"))
     },
     |host, demands| {
-        host.missing_runtimes
-            .contains(&demands.runtime)
-            .then(|| format!("does not have the runtime {}", demands.runtime))
+        let is_missing = host.missing_runtimes.contains(&demands.runtime);
+        is_missing.then(|| format!("does not have the runtime {}", demands.runtime))
     },
     |host, demands| {
-        (1..demands.cpus)
-            .contains(&host.cpus)
-            .then(|| format!("has only {} CPUs", host.cpus))
+        let has_too_few = (1..demands.cpus).contains(&host.cpus);
+        has_too_few.then(|| format!("has only {} CPUs", host.cpus))
     },
     |host, demands| lacks_restriction(host.info.as_ref()?, demands),
     Host::violation,
     |host, demands| {
-        demands
-            .image_obstacles
-            .get(&host.candidate.address)
-            .cloned()
+        let obstacle = demands.image_obstacles.get(&host.candidate.address);
+        obstacle.cloned()
     },
     |host, demands| host.candidate.missing_tie(&demands.ties),
-    |host, demands| {
-        demands
-            .sidecars
-            .iter()
-            .find_map(|sidecar| host.exclusion(sidecar))
-    },
+    |host, demands| demands.sidecars.iter().find_map(|own| host.exclusion(own)),
 ];
 
 fn cannot_replace(host: &Host, demands: &Demands) -> Option<String> {
@@ -105,9 +90,8 @@ fn cannot_replace(host: &Host, demands: &Demands) -> Option<String> {
 fn lacks_api_version(host: &Host, demands: &Demands) -> Option<String> {
     let api = host.info.as_ref()?.api;
     let too_new = demands.min_version.filter(|version| *version > api.max);
-    let version = too_new.or(demands
-        .client_version
-        .filter(|version| !api.contains(*version)))?;
+    let refused = demands.client_version.filter(|own| !api.contains(*own));
+    let version = too_new.or(refused)?;
     Some(format!("accepts the API versions {api}, not {version}"))
 }
 
@@ -151,12 +135,13 @@ pub struct Demands {
 impl Demands {
     /// Describes an existing container, given the settings of its inspection.
     pub fn of(settings: &Settings) -> Self {
+        let access = policy::restricted_access(settings.labels());
         Self {
             constraint: settings.labels().get(label::NODE).trim().to_owned(),
             memory: settings.memory(),
             cpus: settings.cpus(),
             runtime: settings.runtime().to_owned(),
-            socket: restricted_socket_of(settings).unwrap_or_default(),
+            socket: access.map(|own| own.to_string()).unwrap_or_default(),
             has_plain_weave_cidr: settings.labels().has_revision()
                 && settings.weave_cidr().is_some(),
             min_version: settings.min_version(),
@@ -181,10 +166,6 @@ impl Demands {
     }
 }
 
-fn restricted_socket_of(settings: &Settings) -> Option<String> {
-    policy::restricted_access(settings.labels()).map(|access| access.to_string())
-}
-
 /// Returns why a node would give a container more rights than its creator has, as the end of a sentence about the node.
 ///
 /// The sender of a recipe repeats this filter, because the planner of an earlier release lacks it.
@@ -193,10 +174,8 @@ pub fn lacks_restriction(info: &EngineInfo, demands: &Demands) -> Option<String>
     let cause = if !socket.is_empty() && !info.restricted_sockets.contains_key(socket) {
         format!("without {}={socket}", label::SOCKET)
     } else if demands.has_plain_weave_cidr && info.capability() < Capability::PLAIN_VARIABLES {
-        format!(
-            "in which the variable {} grants an address",
-            label::WEAVE_CIDR
-        )
+        let variable = label::WEAVE_CIDR;
+        format!("in which the variable {variable} grants an address")
     } else {
         return None;
     };
@@ -273,19 +252,14 @@ impl Host {
         let runtimes = BTreeSet::from_iter(infos.flat_map(|info| info.runtimes.clone()));
         let loses_packets =
             |status: &NodeStatus| status.loss_percent >= NodeStatus::HIGH_LOSS_PERCENT;
-        let is_own_link_bad = 2 * statuses
-            .iter()
-            .filter(|status| loses_packets(status))
-            .count()
-            >= statuses.len();
+        let lossy = statuses.iter().filter(|status| loses_packets(status));
+        let is_own_link_bad = 2 * lossy.count() >= statuses.len();
         let describe = |node: &Node<L>| {
             let mut host = Self::new(Candidate::new(node.address, &node.name));
             let address = node.address;
             let status = statuses.iter().find(|status| status.address == address);
             let resources = status.and_then(|own| own.resources).unwrap_or_default();
-            let here = placed_containers
-                .iter()
-                .filter(|placed| placed.node == address);
+            let here = placed_containers.iter().filter(|own| own.node == address);
             let (replaced, mut active): (Vec<_>, Vec<_>) = here.partition(|own| own.is_replaced);
             active.retain(|placed| placed.is_active);
             let limits = |all: &[&PlacedContainer]| {

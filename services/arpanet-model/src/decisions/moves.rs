@@ -64,16 +64,12 @@ impl Host {
         let (mut party, mut checked) = (vec![first], 0);
         while let Some(member) = party.get(checked).copied() {
             let is_tied = |other: &&MoveCandidate| {
-                other.shares_namespaces(member)
-                    || member
-                        .volumes
-                        .iter()
-                        .any(|name| other.volumes.contains(name))
+                let mut volumes = member.volumes.iter();
+                other.shares_namespaces(member) || volumes.any(|name| other.volumes.contains(name))
             };
             let is_new = |other: &&MoveCandidate| party.iter().all(|known| known.id != other.id);
-            party.extend(Vec::from_iter(
-                self.move_candidates.iter().filter(is_tied).filter(is_new),
-            ));
+            let tied = self.move_candidates.iter().filter(is_tied);
+            party.extend(Vec::from_iter(tied.filter(is_new)));
             checked += 1;
         }
         party
@@ -197,10 +193,9 @@ impl<'a> Planner<'a> {
         for member in party {
             if let Some(mut obstacle) = self.obstacle(member) {
                 if member.id != first.id {
-                    let object = if member.shares_namespaces(first) {
-                        "namespace"
-                    } else {
-                        "volume"
+                    let object = match member.shares_namespaces(first) {
+                        true => "namespace",
+                        false => "volume",
                     };
                     let start = format!("it shares a {object} with {}, and ", member.name);
                     obstacle.message.insert_str(0, &start);
@@ -208,10 +203,8 @@ impl<'a> Planner<'a> {
                 return Err(obstacle);
             }
         }
-        let first = party
-            .iter()
-            .find(|member| member.owner.is_none())
-            .unwrap_or(&first);
+        let owner = party.iter().find(|member| member.owner.is_none());
+        let first = owner.unwrap_or(&first);
         let with_project = (self.projects.get(&*first.project)).filter(|_| first.has_volumes);
         let is_offered =
             |to: &usize| *to != from && only.is_none_or(|node| node == self.nodes[*to].address);

@@ -1,8 +1,7 @@
 //! The containers that affect the placement of another one. Clients create several at once, before any engine lists them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use arpanet_core::application::ServingState;
 use arpanet_core::ingress::PublicPort;
@@ -12,9 +11,7 @@ use arpanet_core::{NodeAddr, label};
 use super::request::ContainerRequest;
 use super::survey::Survey;
 use crate::docker::{ContainerId, ContainerKey, ContainerKeyBuf, Labels, labels};
-use crate::model::Link;
-use crate::model::Nodes;
-use crate::model::{AnyContainer, DataKind, Removals};
+use crate::model::{AnyContainer, DataKind, Link, Nodes, Removals};
 
 /// Time until the inventories have a new container.
 const INVENTORY_DELAY: Duration = Duration::from_secs(1);
@@ -86,13 +83,11 @@ impl PlacedContainer {
         let mut all = Vec::new();
         for node in nodes.iter() {
             for known in node.containers().filter(|known| !removals.covers(*known)) {
+                let volumes = known.data_of_kind(DataKind::Volume);
                 all.push(Self {
                     is_active: known.is_running || known.state() == ServingState::Created,
                     is_replaced: is_replaced(&known.id),
-                    volumes: known
-                        .data_of_kind(DataKind::Volume)
-                        .map(str::to_owned)
-                        .collect(),
+                    volumes: volumes.map(str::to_owned).collect(),
                     ..Self::new(node.address, known.key(), &known.name, known.labels())
                 });
             }

@@ -42,11 +42,8 @@ impl PortabilityFacts {
     pub fn owner<'a>(&self, neighbours: &'a [Neighbour]) -> Option<&'a Container> {
         let mut all = neighbours.iter().filter(|_| self.takes_sidecars);
         let owner = all.find(|other| self.dependencies.is_sidecar_of(&other.listed))?;
-        owner
-            .dependencies
-            .joined
-            .is_empty()
-            .then_some(&owner.listed)
+        let joins_nothing = owner.dependencies.joined.is_empty();
+        joins_nothing.then_some(&owner.listed)
     }
 
     /// Iterates over the containers whose [owner](Self::owner) it is.
@@ -57,10 +54,7 @@ impl PortabilityFacts {
         let is_owner = self.takes_sidecars && self.dependencies.joined.is_empty();
         let is_sidecar =
             move |other: &&Neighbour| is_owner && other.dependencies.is_sidecar_of(&self.inspected);
-        neighbours
-            .iter()
-            .filter(is_sidecar)
-            .map(|other| &other.listed)
+        neighbours.iter().filter(is_sidecar).map(|own| &own.listed)
     }
 
     /// Returns the ports of its successor, or else why it cannot leave even with its volumes, its owner and its sidecars, as a clause.

@@ -7,10 +7,10 @@ use arpanet_core::{NodeAddr, label};
 
 use super::survey::Survey;
 use crate::docker::{Binding, Settings, labels};
-use crate::model::CopiedFiles;
-use crate::model::DEFAULT_MODE;
-use crate::model::VolumeLocation;
-use crate::model::{AnyContainer, ContainerSummary, ServiceId, Stamp, policy};
+use crate::model::{
+    AnyContainer, ContainerSummary, CopiedFiles, DEFAULT_MODE, ServiceId, Stamp, VolumeLocation,
+    policy,
+};
 
 const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
@@ -36,10 +36,7 @@ impl Rewrite<'_> {
                 settings.restrict_sockets(info.and_then(|info| info.restricted_socket(access)));
         }
         stamp.original.sources = self.replace_sources(&mut settings);
-        stamp
-            .original
-            .image
-            .clone_from(&self.survey.request.shown_image);
+        stamp.original.image = self.survey.request.shown_image.clone();
         stamp.files = self.files.map(CopiedFiles::to_label).unwrap_or_default();
         if let Some(bindings) = &self.bindings {
             stamp.original.ports = settings.replace_bindings(bindings);

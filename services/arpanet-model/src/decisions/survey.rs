@@ -1,7 +1,6 @@
 //! The facts that the placement of a new container needs.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,14 +14,10 @@ use serde_json::Value;
 use super::placed::PlacedContainer;
 use super::placement::Tie;
 use super::request::ContainerRequest;
-use crate::docker::{Container, ContainerKeyBuf};
-use crate::docker::{Json, Mount, Settings, mounts};
-use crate::model::Found;
-use crate::model::PathLocation;
-use crate::model::Removals;
-use crate::model::VolumeLocation;
-use crate::model::{Node, Nodes};
-use crate::model::{ProjectFiles, Readiness};
+use crate::docker::{Container, ContainerKeyBuf, Json, Mount, Settings, mounts};
+use crate::model::{
+    Found, Node, Nodes, PathLocation, ProjectFiles, Readiness, Removals, VolumeLocation,
+};
 
 /// A tie to a network or to another container.
 #[derive(Debug, derive_more::Constructor)]

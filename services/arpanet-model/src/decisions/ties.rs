@@ -12,11 +12,10 @@ use super::publication::Publication;
 use super::survey::Survey;
 use crate::docker::{Labels, is_anonymous, labels};
 use crate::error::{Error, Result};
-use crate::model::Node;
-use crate::model::PathLocation;
-use crate::model::VolumeLocation;
-use crate::model::{Capability, DISPOSABLE_HINT, Pull, ServiceId};
-use crate::model::{Original, Readiness};
+use crate::model::{
+    Capability, DISPOSABLE_HINT, Node, Original, PathLocation, Pull, Readiness, ServiceId,
+    VolumeLocation,
+};
 
 /// The entry node keeps a project's volumes unless another node is better by this factor, because paths can join them only there.
 const ENTRY_ADVANTAGE: f64 = 1.25;
@@ -277,11 +276,9 @@ impl<'a> Ties<'a> {
                 && self.is_in_project(&location.path)
                 && !self.path_homes.contains_key(&*location.path)
         };
-        let as_copy = (survey.paths.iter().find(is_new)).map(|new| {
-            format!(
-                "add :ro to the mount of {}, if the container only reads it",
-                new.path
-            )
+        let as_copy = survey.paths.iter().find(is_new).map(|new| {
+            let path = &new.path;
+            format!("add :ro to the mount of {path}, if the container only reads it")
         });
         let can_move = survey.live_predecessor().is_some()
             && self.path_homes.values().all(|node| *node == survey.entry);

@@ -11,10 +11,10 @@ use crate::docker::{
     ContainerIdBuf, ContainerKey, ContainerName, ContainerNameBuf, is_anonymous, labels,
 };
 use crate::error::{Error, Result};
-use crate::model::Link;
-use crate::model::Workload;
-use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Place, Removals, ServiceId};
-use crate::model::{Node, Nodes};
+use crate::model::{
+    AnyContainer, ContainerSummary, EngineInfo, Link, Node, Nodes, Place, Removals, ServiceId,
+    Workload,
+};
 
 /// The room for a dot and the address of a node.
 const MAX_ORIGINAL_NAME_LENGTH: usize = MAX_NAME_LENGTH - ".255.254".len();

@@ -74,20 +74,14 @@ impl Duty for Failover {
         let has_stopped = |node: &&Node| {
             live.contains(&node.address) && node.is(|info| info.is_stopped && !info.is_hidden)
         };
-        for node in nodes
-            .iter()
-            .filter(|node| has_quorum && settings.engines && has_stopped(node))
-        {
+        let grace = settings.grace() * REBOOT_FACTOR;
+        let stopped = nodes.iter().filter(has_stopped);
+        for node in stopped.filter(|_| has_quorum && settings.engines) {
             let now = Instant::now();
-            let (since, last) = self
-                .stopped_engines
-                .entry(node.address)
-                .or_insert((now, now));
+            let entry = self.stopped_engines.entry(node.address);
+            let (since, last) = entry.or_insert((now, now));
             *last = now;
-            if let Some(overdue) = since
-                .elapsed()
-                .checked_sub(settings.grace() * REBOOT_FACTOR)
-            {
+            if let Some(overdue) = since.elapsed().checked_sub(grace) {
                 self.take_over_due(services, node, &live, overdue);
             }
         }
@@ -111,9 +105,8 @@ impl Failover {
             let id = &lost.summary.id;
             if is_due(&services.site, &lost, live, overdue) && !self.attempts.contains_key(id) {
                 self.attempts.insert(id.clone(), Instant::now());
-                services
-                    .site
-                    .spawn(take_over_and_log(Arc::clone(services), lost));
+                let attempt = take_over_and_log(Arc::clone(services), lost);
+                services.site.spawn(attempt);
             }
         }
     }
@@ -171,10 +164,8 @@ async fn take_over_and_log(services: Arc<Services>, lost: LostContainer) {
         // The message of an engine can contain settings of the container.
         Err(error) => {
             tracing::warn!(container, %node, fault = ?error.fault, "could not take over a container");
-            (services
-                .inventories
-                .report_failed_takeover(&lost.summary.id, &error))
-            .await;
+            let (inventories, id) = (&services.inventories, &lost.summary.id);
+            inventories.report_failed_takeover(id, &error).await;
         }
     }
 }

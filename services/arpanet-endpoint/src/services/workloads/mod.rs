@@ -12,8 +12,9 @@ use crate::decisions::workloads::copies_on;
 use crate::docker::{Container, ContainerId, ContainerIdBuf};
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Removal};
-use crate::model::{Place, ServiceId, Workload};
+use crate::model::{
+    AnyContainer, ContainerSummary, EngineInfo, Place, Removal, ServiceId, Workload,
+};
 use crate::transport::{ClusterLock, Engine, Lease, Node, RemovalOptions, Verb, peer_requests};
 
 peer_requests! {

@@ -11,8 +11,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
 use super::{GRACEFUL_REMOVAL, derived, end_all};
-use crate::decisions::fit::Demands;
-use crate::decisions::fit::Purpose;
+use crate::decisions::fit::{Demands, Purpose};
 use crate::decisions::workloads::{Need, name_of_copy, needs};
 use crate::docker::{Container, ContainerId, ContainerIdBuf, Mount};
 use crate::error::{Error, Result};

@@ -20,8 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::docker::{ContainerIdBuf, ContainerNameBuf, Volume};
 use crate::error::Result;
 use crate::inventory::{Inventories, StoredState};
-use crate::model::Disk;
-use crate::model::Transfer;
+use crate::model::{Disk, Transfer};
 use crate::services::recipe::Arrival;
 use crate::transport::{Streamed, peer_requests};
 

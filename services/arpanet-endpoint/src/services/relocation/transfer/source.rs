@@ -13,8 +13,7 @@ use crate::docker::{
 };
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
-use crate::model::Disk;
-use crate::model::{AnyContainer, Transfer};
+use crate::model::{AnyContainer, Disk, Transfer};
 use crate::services::recipe::{Arrival, Recipe};
 use crate::services::removals::STUCK_TIME;
 use crate::services::{Services, spares, start};
@@ -23,8 +22,7 @@ use crate::transport::{
     ClusterLock, Engine, RemovalOptions, Reporter, Site, Streamed, outlast_prunes,
 };
 use crate::volumes::disk::{self, LocalVolume};
-use crate::volumes::location;
-use crate::volumes::{Usage, backup};
+use crate::volumes::{Usage, backup, location};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time without an answer of the target, the client gets an error. The transfer continues.

@@ -12,7 +12,6 @@ use super::spec::ValidSpec;
 use super::{
     Events, check_not_composed, check_releases, protection, provisions, spawn_operation, state,
 };
-
 use crate::model::{Caller, CallerKind, NUMBER_MARK, StoredRevision, data_of, revision_of};
 use crate::services::Services;
 use crate::services::replacement::listing;
@@ -70,11 +69,8 @@ async fn run(
     let (site, local) = (Arc::clone(&services.site), services.site.local.node);
     provisions::check_networks(&site, valid)?;
     let before_pull = || {
-        drop(events.try_send(Update::Event(ApplyEvent::new(
-            ApplyStage::Pulling,
-            valid.image().to_owned(),
-            local,
-        ))))
+        let event = ApplyEvent::new(ApplyStage::Pulling, valid.image().to_owned(), local);
+        let _ = events.try_send(Update::Event(event));
     };
     let image = provisions::image(&services, valid, credentials.as_ref(), before_pull).await?;
     if let Some(credentials) = credentials.filter(|_| turn.is_some()) {
@@ -84,6 +80,7 @@ async fn run(
             .await;
     }
     let template = valid.template(&image.latest.id);
+    let mounts = image.facts().mounts_with(&template.settings);
     let revision = StoredRevision {
         id: revision_of(template.settings.labels()),
         number: 0,
@@ -93,11 +90,7 @@ async fn run(
         image_id: image.latest.id.clone(),
         deployed_at: 0,
         node: local,
-        has_data: !data_of(
-            &image.facts().mounts_with(&template.settings),
-            template.settings.labels(),
-        )
-        .is_empty(),
+        has_data: !data_of(&mounts, template.settings.labels()).is_empty(),
         creator: template.needs_entry_node().then_some(local),
         image_nodes: Vec::new(),
     };
@@ -120,21 +113,16 @@ async fn run(
     };
     applied.warnings.splice(..0, warnings);
     if turn.is_some() {
-        applied
-            .warnings
-            .extend(protection::wait(&rollout.services.inventories, valid).await);
+        let unprotected = protection::wait(&rollout.services.inventories, valid).await;
+        applied.warnings.extend(unprotected);
     }
     Ok(applied)
 }
 
 fn warn_about_volumes(site: &Site, valid: &ValidSpec) -> Vec<String> {
     let (spec, nodes) = (&valid.spec, site.nodes());
-    let volumes = spec
-        .container
-        .mounts
-        .iter()
-        .filter(|mount| mount.is_volume());
-    let warnings = volumes.filter_map(|mount| {
+    let mounts = spec.container.mounts.iter();
+    let warnings = mounts.filter(|mount| mount.is_volume()).filter_map(|mount| {
         let exists = |name: &str| nodes.iter().any(|node| node.volume(name).is_some());
         let (name, written) = (valid.volume_name(mount), mount.source());
         // A caller can mean an existing volume, although the name gets the prefix of the project.

@@ -7,8 +7,8 @@ use arpanet_core::deployment::{LogLine, PastVersion, ServiceSpec};
 use arpanet_core::{Error, ErrorKind, Result};
 use tokio::time::{Instant, sleep};
 
-use super::{missing, require_desired_states};
-use crate::model::{AnyContainer, DesiredState, ServiceId};
+use super::{exists, missing, require_desired_states};
+use crate::model::{DesiredState, ServiceId};
 use crate::services::Services;
 use crate::services::revisions::logs::{FAILED, PastLog, ReadPastLogs};
 use crate::services::revisions::{custody, recorder};
@@ -19,7 +19,7 @@ const RECORDING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the desired state of a service that has a revision.
 pub(super) async fn read(services: &Services, service: &ServiceId) -> Result<DesiredState> {
-    require_desired_states(services)?;
+    require_desired_states(&services.site)?;
     let deadline = Instant::now() + RECORDING_TIMEOUT;
     let lacks_revision =
         || services.inventories.desired(service).current().is_none() && exists(services, service);
@@ -34,18 +34,13 @@ pub(super) async fn read(services: &Services, service: &ServiceId) -> Result<Des
     } else if !exists(services, service) {
         return Err(missing(service));
     }
-    let error = Error::new(
-        ErrorKind::NotFound,
-        format!("the service {service} has no revision yet"),
-    );
-    Err(error.with_hint("it gets one at the end of a deploy through the cluster endpoint, as with docker --context arpanet2 compose up"))
+    let hint = "it gets one at the end of a deploy through the cluster endpoint, as with docker --context arpanet2 compose up";
+    let message = format!("the service {service} has no revision yet");
+    Err(not_found(message, hint))
 }
 
-/// Whether a service has a container, or should have one.
-fn exists(services: &Services, service: &ServiceId) -> bool {
-    let nodes = services.site.nodes();
-    services.inventories.desired(service).exists()
-        || nodes.containers().any(|known| known.is_in_unit(service))
+fn not_found(message: String, hint: impl Into<String>) -> Error {
+    Error::new(ErrorKind::NotFound, message).with_hint(hint.into())
 }
 
 pub(super) async fn spec(
@@ -54,23 +49,19 @@ pub(super) async fn spec(
     with_secrets: bool,
 ) -> Result<ServiceSpec> {
     let desired = read(services, service).await?;
-    let not_found =
-        |message: String, hint| Error::new(ErrorKind::NotFound, message).with_hint(hint);
     let Some(current) = desired.current().filter(|_| desired.versions.is_applied) else {
+        let message = format!("{service} belongs to Docker Compose, and has no spec");
         return Err(not_found(
-            format!("{service} belongs to Docker Compose, and has no spec"),
+            message,
             "docker compose config prints its settings",
         ));
     };
-    let spec = custody::load_template(&services.site, service, current)
-        .await?
-        .spec;
-    let mut spec = spec.ok_or_else(|| {
-        not_found(
-            format!("the spec of {service} is from before the upgrade, and was not stored"),
-            "apply it again",
-        )
-    })?;
+    let template = custody::load_template(&services.site, service, current).await?;
+    let Some(mut spec) = template.spec else {
+        let message =
+            format!("the spec of {service} is from before the upgrade, and was not stored");
+        return Err(not_found(message, "apply it again"));
+    };
     spec.replicas = desired.numbers().count().try_into().unwrap_or_default();
     if !with_secrets {
         spec.container.env.0.values_mut().for_each(String::clear);
@@ -86,7 +77,7 @@ pub(super) async fn past_logs(
 ) -> Result<Vec<LogLine>> {
     let (revision, hint) = match version {
         PastVersion::Failed => {
-            require_desired_states(services)?;
+            require_desired_states(&services.site)?;
             (
                 FAILED.to_owned(),
                 "only a version that has failed during its deploy has one; after a rollback by command, request the previous log instead",
@@ -94,52 +85,35 @@ pub(super) async fn past_logs(
         }
         _ => {
             let desired = read(services, service).await?;
-            let previous = desired
-                .history()
-                .get(1)
-                .ok_or_else(|| no_previous(service))?;
+            let previous = desired.history().get(1);
             (
-                previous.id.clone(),
+                previous.ok_or_else(|| no_previous(service))?.id.clone(),
                 "the logging driver of its containers must be one that docker logs can read",
             )
         }
     };
-    let answers = services
-        .site
-        .nodes()
-        .ask_each(ReadPastLogs::with(service.to_string(), revision))
-        .await?;
+    let request = ReadPastLogs::with(service.to_string(), revision);
+    let answers = services.site.nodes().ask_each(request).await?;
     let mut logs = Vec::from_iter(answers.found.into_iter().flat_map(|(_, logs)| logs));
     logs.sort_by_key(|log| log.placed_at);
     let Some(latest) = logs.last().map(|log| log.revision.clone()) else {
+        let subject = format!("the {version} version of {service}");
         return Err(match answers.unreachable.first() {
             Some(node) => node
-                .unreachable(&format!(
-                    "the log of the {version} version of {service} can be"
-                ))
+                .unreachable(&format!("the log of {subject} can be"))
                 .into(),
             None if !exists(services, service) => missing(service),
-            None => Error::new(
-                ErrorKind::NotFound,
-                format!("no node has a log of the {version} version of {service}"),
-            )
-            .with_hint(hint),
+            None => not_found(format!("no node has a log of {subject}"), hint),
         });
     };
+    logs.retain(|log| log.revision == latest);
     // A replica that has been on several nodes has several logs, and the last one stays.
     let by_replica = |log: PastLog| ((log.replica.len(), log.replica), log.lines);
-    let logs = BTreeMap::from_iter(
-        logs.into_iter()
-            .filter(|log| log.revision == latest)
-            .map(by_replica),
-    );
+    let logs = BTreeMap::from_iter(logs.into_iter().map(by_replica));
     Ok(logs.into_values().flatten().collect())
 }
 
 pub(super) fn no_previous(service: &ServiceId) -> Error {
-    let error = Error::new(
-        ErrorKind::NotFound,
-        format!("{service} has no earlier revision"),
-    );
-    error.with_hint(format!("arpanet2 history {service} lists its revisions"))
+    let hint = format!("arpanet2 history {service} lists its revisions");
+    not_found(format!("{service} has no earlier revision"), hint)
 }

@@ -24,20 +24,17 @@ use std::sync::Arc;
 
 use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, LogLine, Operation,
-    ServiceRemoval, ServiceSpec, Update, VolumeStatus,
+    PastVersion, Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update, VolumeStatus,
 };
-use arpanet_core::deployment::{PastVersion, Revision, RollbackRequest};
 use arpanet_core::runtime::{LogOptions, Mount};
 use arpanet_core::{Error, ErrorKind, Result};
 use async_trait::async_trait;
 use futures_util::stream::{self, BoxStream};
 use tokio::sync::mpsc;
 
-use crate::model::StoredRevision;
-use crate::model::{AnyContainer, Capability, Member, ServiceId};
-use crate::services::Services;
-use crate::services::reconciler;
-use crate::transport::Site;
+use crate::model::{AnyContainer, Capability, Member, ServiceId, StoredRevision};
+use crate::services::{Services, reconciler};
+use crate::transport::{Engine, Node, Site};
 use crate::volumes;
 
 /// The events that wait for a slow caller. That is more than an `apply` of the largest service has.
@@ -59,10 +56,8 @@ impl ServiceApi {
     /// Compose allows upper case in the name of a service, and `apply` writes lower case.
     fn identify(&self, name: &str) -> Result<ServiceId> {
         let (project, name) = ServiceSpec::split_name(name)?;
-        let (exact, nodes) = (ServiceId::in_project(project, name), self.0.site.nodes());
-        let exists = nodes.containers().any(|known| known.is_in_unit(&exact))
-            || self.0.inventories.desired(&exact).exists();
-        Ok(match exists {
+        let exact = ServiceId::in_project(project, name);
+        Ok(match exists(&self.0, &exact) {
             true => exact,
             false => ServiceId::in_project(&project.to_lowercase(), &name.to_lowercase()),
         })
@@ -98,11 +93,8 @@ impl Deployments for ServiceApi {
 
     async fn history(&self, name: &str) -> Result<Vec<Revision>> {
         let desired = history::read(&*self.services()?, &self.identify(name)?).await?;
-        Ok(desired
-            .history()
-            .iter()
-            .map(StoredRevision::describe)
-            .collect())
+        let revisions = desired.history().iter();
+        Ok(revisions.map(StoredRevision::describe).collect())
     }
 
     async fn rollback(
@@ -159,15 +151,24 @@ pub(crate) fn start_repairs(services: &Arc<Services>) {
     reconciler::run::<repair::Repairs>(services);
 }
 
-fn require_desired_states(services: &Services) -> Result<()> {
-    services
-        .inventories
-        .require_desired_states()
-        .map_err(incompatible)
+/// Fails unless the cluster [has desired states](crate::inventory::Inventories::has_desired_states).
+fn require_desired_states(site: &Site) -> Result<()> {
+    let nodes = site.nodes();
+    let is_earlier = |node: &&Node| node.is(|info| info.capability() < Capability::DESIRED_STATE);
+    let Some(Node { name, .. }) = nodes.iter().find(is_earlier) else {
+        return Ok(());
+    };
+    let message =
+        format!("the cluster stores no revisions while {name} has an earlier version of arpanet2");
+    let error = Error::new(ErrorKind::Incompatible, message);
+    Err(error.with_hint(format!("run arpanet2 upgrade on {name}")))
 }
 
-fn incompatible(refusal: crate::error::Error) -> Error {
-    Error::new(ErrorKind::Incompatible, refusal.message).with_hint(refusal.hint.unwrap_or_default())
+/// Whether a service has a container, or should have one.
+fn exists(services: &Services, service: &ServiceId) -> bool {
+    let nodes = services.site.nodes();
+    services.inventories.desired(service).exists()
+        || nodes.containers().any(|known| known.is_in_unit(service))
 }
 
 fn stopped() -> Error {
@@ -210,8 +211,9 @@ fn check_not_composed(service: &ServiceId, members: &[Member]) -> crate::error::
 /// Fails if a reachable node could neither continue a deploy of `apply`, nor protect it from a prune.
 fn check_releases(site: &Site) -> Result<()> {
     let nodes = site.nodes();
-    nodes
-        .engines()
-        .try_for_each(|engine| engine.require(Capability::KEEPERS))
-        .map_err(incompatible)
+    let require = |engine: &Engine| engine.require(Capability::KEEPERS);
+    nodes.engines().try_for_each(require).map_err(|refusal| {
+        let error = Error::new(ErrorKind::Incompatible, refusal.message);
+        error.with_hint(refusal.hint.unwrap_or_default())
+    })
 }

@@ -12,8 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::spec::{ValidSpec, default_network};
 use crate::decisions::ownership::is_foreign;
 use crate::decisions::request::ContainerRequest;
-use crate::docker::Settings;
-use crate::docker::labels;
+use crate::docker::{Settings, labels};
 use crate::error::Fault;
 use crate::files::uploads::{self, Upload};
 use crate::images::{ClusterImage, resolve};
@@ -22,7 +21,7 @@ use crate::networks;
 use crate::services::Services;
 use crate::services::creation::{self, Created};
 use crate::transport::requests::ReleaseKeepers;
-use crate::transport::{ClusterLock, Lease, RETRY_INTERVAL, RemovalOptions, Site};
+use crate::transport::{ClusterLock, Lease, Node, RETRY_INTERVAL, RemovalOptions, Site};
 
 /// Time in which the network of removed containers becomes unused.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,35 +33,21 @@ pub(super) async fn image(
     credentials: Option<&RegistryCredentials>,
     before_pull: impl FnOnce(),
 ) -> Result<ClusterImage> {
-    let (name, policy) = (valid.image(), valid.spec.container.pull);
+    let (site, name, policy) = (&services.site, valid.image(), valid.spec.container.pull);
     let mut image = resolve(&services.images, name).await?;
     if policy == PullPolicy::Always || (policy == PullPolicy::Missing && image.is_none()) {
         before_pull();
         let request = PullRequest::new(name).policy(PullPolicy::Always);
         let request = request.credentials(credentials.cloned());
-        let pull = async {
-            services
-                .site
-                .cluster
-                .runtime()?
-                .pull(&request)
-                .await?
-                .finish()
-                .await
-        };
-        pull.await.map_err(|error| {
-            explain_missing(&services.site, name, policy == PullPolicy::Missing, error)
-        })?;
+        let pull = async { site.cluster.runtime()?.pull(&request).await?.finish().await };
+        let explain = |error| explain_missing(site, name, policy == PullPolicy::Missing, error);
+        pull.await.map_err(explain)?;
         image = resolve(&services.images, name).await?;
     }
     let image = image.ok_or_else(|| {
         let error = Error::new(ErrorKind::NotFound, format!("no node has the image {name}"));
-        explain_missing(
-            &services.site,
-            name,
-            true,
-            error.with_hint("check its name, or build or pull it on any node"),
-        )
+        let hint = "check its name, or build or pull it on any node";
+        explain_missing(site, name, true, error.with_hint(hint))
     })?;
     check_files(valid, &image).map(|()| image)
 }
@@ -70,12 +55,8 @@ pub(super) async fn image(
 /// Names the nodes that are down, if a registry or the cluster lacks an image that any node `could_have`.
 fn explain_missing(site: &Site, name: &str, could_have: bool, error: Error) -> Error {
     let nodes = site.nodes();
-    let down = Vec::from_iter(
-        nodes
-            .iter()
-            .filter(|node| node.info().is_some() && node.engine.is_none())
-            .map(|node| &*node.name),
-    );
+    let is_down = |node: &&Node| node.info().is_some() && node.engine.is_none();
+    let down = Vec::from_iter(nodes.iter().filter(is_down).map(|node| &*node.name));
     if down.is_empty() || !could_have {
         return error;
     }
@@ -126,11 +107,8 @@ fn check_owner(site: &Site, settings: &Settings) -> Result<()> {
     let Some((name, owner)) = own_network(settings).zip(owner) else {
         return Ok(());
     };
-    let error = Error::new(
-        ErrorKind::Conflict,
-        format!("the network {name} belongs to the project {owner}"),
-    );
-    Err(error.with_hint("give the project another name"))
+    let message = format!("the network {name} belongs to the project {owner}");
+    Err(Error::new(ErrorKind::Conflict, message).with_hint("give the project another name"))
 }
 
 /// Fails if the spec names a network that does not exist, or needs one that another project owns.
@@ -142,10 +120,8 @@ pub(super) fn check_networks(site: &Site, valid: &ValidSpec) -> Result<()> {
     let Some(name) = names.find(|name| !site.is_cluster_network(name)) else {
         return Ok(());
     };
-    let error = Error::new(
-        ErrorKind::NotFound,
-        format!("the network {name} does not exist"),
-    );
+    let message = format!("the network {name} does not exist");
+    let error = Error::new(ErrorKind::NotFound, message);
     Err(error.with_hint(format!("create it with arpanet2 networks create {name}")))
 }
 

@@ -10,8 +10,9 @@ use super::{check_not_composed, provisions};
 use crate::decisions::ownership::is_foreign;
 use crate::docker::{Container, Labels, labels};
 use crate::error::{Fault, Optional, Result};
-use crate::model::DesiredState;
-use crate::model::{AnyContainer, ContainerSummary, DataKind, Removal, ServiceId, Transfer};
+use crate::model::{
+    AnyContainer, ContainerSummary, DataKind, DesiredState, Removal, ServiceId, Transfer,
+};
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::ending::End;
 use crate::services::replacement::listing;
@@ -47,16 +48,10 @@ pub(super) async fn remove(
         container.labels().is_applied()
             && ServiceId::declared(container.labels()).as_ref() == Some(&service)
     };
-    let answers = site
-        .nodes()
-        .list(Selection::Labels(&service.label_filter()))
-        .await?;
-    let mut lost = Vec::from_iter(
-        answers
-            .unreachable
-            .iter()
-            .flat_map(|node| inventories.lost_on(node)),
-    );
+    let filter = service.label_filter();
+    let answers = site.nodes().list(Selection::Labels(&filter)).await?;
+    let unreachable = answers.unreachable.iter();
+    let mut lost = Vec::from_iter(unreachable.flat_map(|node| inventories.lost_on(node)));
     lost.retain(|lost| is_own(&lost.summary));
     if let Some(hidden) = lost.iter().find(|lost| lost.is_on_hidden_node()) {
         return Err(hidden.unreachable());
@@ -81,9 +76,6 @@ pub(super) async fn remove(
             removals.push(stop_and_remove(engine, listed, with_volumes));
         }
     }
-    let named_volumes = |known: &ContainerSummary| {
-        Vec::from_iter(known.data_of_kind(DataKind::Volume).map(str::to_owned))
-    };
     for lost in &lost {
         let mut removal = Removal::new(lost.node.address, lost.summary.key());
         removal.with_volumes = with_volumes;
@@ -91,22 +83,17 @@ pub(super) async fn remove(
         inventories
             .settle_removed(&lost.node, &lost.summary)
             .await?;
-        volumes.extend(named_volumes(&lost.summary));
+        let named = lost.summary.data_of_kind(DataKind::Volume);
+        volumes.extend(named.map(str::to_owned));
         report.pending.push(lost.summary.name.to_string());
     }
-    let vanished = inventories.vanished().into_iter();
-    let vanished = BTreeSet::from_iter(
-        vanished
-            .filter(|gone| is_own(&gone.container))
-            .map(|gone| gone.id),
-    );
+    let mut vanished = inventories.vanished();
+    vanished.retain(|gone| is_own(&gone.container));
+    let vanished = BTreeSet::from_iter(vanished.into_iter().map(|gone| gone.id));
     if !vanished.is_empty() {
         inventories.settle(vanished).await?;
     }
-    join_all(removals)
-        .await
-        .into_iter()
-        .collect::<Result<()>>()?;
+    Result::<()>::from_iter(join_all(removals).await)?;
     drop(driver);
 
     // An earlier removal or update can have left volumes that no container mounts.
@@ -142,13 +129,11 @@ pub(super) async fn remove(
 
 /// `with_volumes` concerns the anonymous ones.
 async fn stop_and_remove(engine: &Engine, listed: &Container, with_volumes: bool) -> Result<()> {
-    let (id, options) = (
-        listed.id(),
-        RemovalOptions {
-            with_volumes,
-            ..RemovalOptions::FORCED
-        },
-    );
+    let id = listed.id();
+    let options = RemovalOptions {
+        with_volumes,
+        ..RemovalOptions::FORCED
+    };
     engine.stop(id).await.unless(Fault::NotFound)?;
     // The call that has run a command removes its container, too.
     if let Err(error) = engine.remove(id, options).await

@@ -14,15 +14,14 @@ use crate::docker::ContainerIdBuf;
 use crate::error::{Error, Result};
 use crate::inventory::desired::GetDesiredState;
 use crate::model::{
-    AnyContainer, CallerKind, ContainerSummary, DesiredState, Difference, Member, Place, ServiceId,
-    by_service,
+    AnyContainer, ContainerSummary, DesiredState, Difference, Member, Place, ServiceId,
+    StoredRevision,
 };
-use crate::services::Services;
 use crate::services::reconciler::{Duty, Wake};
 use crate::services::replacement::ending::End;
 use crate::services::replacement::members;
 use crate::services::start::Inspected;
-use crate::services::workloads;
+use crate::services::{Services, workloads};
 use crate::transport::store::{self, Stored};
 use crate::transport::{ClusterLock, LocalLock};
 
@@ -101,14 +100,11 @@ impl Duty for Repairs {
         if states.is_empty() || !inventories.has_desired_states() {
             return Wake::AtMajorChange(Some(IDLE_INTERVAL));
         }
-        let (nodes, removals) = (site.nodes(), inventories.removals());
-        let containers = by_service(nodes.containers().filter(|known| !removals.covers(*known)));
+        let nodes = site.nodes();
+        let replicas = inventories.all_replicas(&nodes);
         for (name, desired) in states {
-            let work = Work::find(
-                services,
-                &desired,
-                containers.get(&name).map_or(&[], Vec::as_slice),
-            );
+            let containers = replicas.get(&name).map_or(&[][..], Vec::as_slice);
+            let work = Work::find(services, &desired, containers);
             if work == Work::default() {
                 continue;
             }
@@ -123,10 +119,8 @@ impl Duty for Repairs {
                 && is_possible(services, &desired, &attempts.work).await
                 && let Ok(lock) = site.mutex(LocalLock::Repair(&service)).try_lock_owned()
             {
-                attempts.due = Instant::now()
-                    + FIRST_PAUSE
-                        .saturating_mul(2_u32.saturating_pow(attempts.count))
-                        .min(MAX_PAUSE);
+                let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(attempts.count));
+                attempts.due = Instant::now() + pause.min(MAX_PAUSE);
                 attempts.count += 1;
                 let shared = Arc::clone(services);
                 site.spawn(async move {
@@ -140,11 +134,8 @@ impl Duty for Repairs {
             self.0.insert(name, attempts);
         }
         // The inventories do not change while a rollout has the service between two differences, so its attempts still count.
-        self.0.extend(
-            earlier
-                .into_iter()
-                .filter(|(_, attempts)| attempts.count > 0 && attempts.due > Instant::now()),
-        );
+        earlier.retain(|_, attempts| attempts.count > 0 && attempts.due > Instant::now());
+        self.0.append(&mut earlier);
         match self.0.is_empty() {
             true => Wake::AtMajorChange(Some(IDLE_INTERVAL)),
             false => Wake::After(Duration::ZERO),
@@ -154,56 +145,51 @@ impl Duty for Repairs {
 
 /// Whether this node can take a step now.
 async fn is_possible(services: &Services, desired: &DesiredState, work: &Work) -> bool {
+    let can_remove = !work.surplus.is_empty() && services.site.cluster.has_quorum();
+    services.inventories.are_current()
+        && (!work.stopped.is_empty()
+            || can_remove
+            || (work.needs_rollout && next_rollout(services, desired).await.is_some()))
+}
+
+/// Returns the rollout that restores a service, if this node may run it now.
+async fn next_rollout<'a>(
+    services: &Services,
+    desired: &'a DesiredState,
+) -> Option<(&'a StoredRevision, Scope)> {
     let (site, pending) = (&services.site, desired.versions.pending.as_ref());
-    if !services.inventories.are_current() || !work.stopped.is_empty() {
-        return services.inventories.are_current();
-    }
-    let revision = pending
-        .map(|pending| &pending.revision)
-        .or(desired.current());
-    let can_create = async {
-        let revision = revision.filter(|_| work.needs_rollout)?;
-        // Another node only withdraws the goal of a creator that is down.
-        let is_responsible = revision.creator.is_none_or(|node| {
-            node == site.local.node || (pending.is_some() && site.nodes().engine(node).is_none())
-        });
-        let has_template = store::contains(site, Stored::Template, &revision.template)
-            .await
-            .ok()?;
-        Some(
-            is_responsible
-                && has_template
-                && (pending.is_none() || site.has_ended(&pending?.caller).await),
-        )
+    let (revision, scope) = match pending {
+        Some(goal) => (&goal.revision, Scope::Replicas(goal.replicas)),
+        None => (desired.current()?, Scope::Repair),
     };
-    site.cluster.has_quorum() && (!work.surplus.is_empty() || can_create.await == Some(true))
+    // Another node only withdraws the goal of a creator that is down.
+    let is_responsible = revision.creator.is_none_or(|node| {
+        node == site.local.node || (pending.is_some() && site.nodes().engine(node).is_none())
+    });
+    let has_template = store::contains(site, Stored::Template, &revision.template);
+    let is_allowed = is_responsible
+        && services.inventories.are_current()
+        && has_template.await.ok()?
+        && (pending.is_none() || site.has_ended(&pending?.caller).await)
+        && site.cluster.has_quorum();
+    is_allowed.then_some((revision, scope))
 }
 
 async fn repair(services: &Arc<Services>, service: &ServiceId) -> Result<()> {
     let (site, inventories) = (&services.site, &services.inventories);
     let turn = site.lock(ClusterLock::Apply(service.clone())).await?;
-    // A node that has been away must not act on its old state.
-    let (answers, desired) = (
-        site.nodes()
-            .ask_each(GetDesiredState::with(service.to_string()))
-            .await?,
-        inventories.desired(service),
-    );
-    let nodes = site.nodes();
+    let request = GetDesiredState::with(service.to_string());
+    let copies = site.nodes().ask_each(request).await?.found;
+    let (desired, nodes) = (inventories.desired(service), site.nodes());
     let containers = inventories.replicas_of(&nodes, service);
     let work = Work::find(services, &desired, &containers);
-    if !answers
-        .found
-        .iter()
-        .all(|(_, theirs)| desired.includes(theirs))
-        || !is_possible(services, &desired, &work).await
-    {
+    // A node that has been away must not act on its old state.
+    let is_current = copies.iter().all(|(_, copy)| desired.includes(copy));
+    if !is_current || !is_possible(services, &desired, &work).await {
         return Ok(());
     }
     inventories.check_not_moving(&desired.name, |moving| {
-        containers
-            .iter()
-            .any(|known| moving.has_container(known.key()))
+        containers.iter().any(|own| moving.has_container(own.key()))
     })?;
     for known in &containers {
         if work.stopped.contains(&known.id) {
@@ -213,28 +199,17 @@ async fn repair(services: &Arc<Services>, service: &ServiceId) -> Result<()> {
                 container = known.name.as_str(),
                 "removes a replica that the desired state of its service lacks"
             );
-            let _copies = workloads::before_end(
-                inventories,
-                *known,
-                &End::Removal { is_forced: true },
-                false,
-            )
-            .await?;
+            let end = End::Removal { is_forced: true };
+            let _copies = workloads::before_end(inventories, *known, &end, false).await?;
             let _lease = site.lock(ClusterLock::Service(service.clone())).await?;
             members::dismiss(inventories, &Member::published(site.local.node, known)).await?;
         }
     }
-    let creation = Work {
-        needs_rollout: work.needs_rollout,
-        ..Work::default()
-    };
-    if !is_possible(services, &desired, &creation).await {
+    if !work.needs_rollout {
         return Ok(());
     }
-    let (revision, scope) = match (&desired.versions.pending, desired.current()) {
-        (Some(pending), _) => (&pending.revision, Scope::Replicas(pending.replicas)),
-        (None, Some(current)) => (current, Scope::Repair),
-        (None, None) => return Ok(()),
+    let Some((revision, scope)) = next_rollout(services, &desired).await else {
+        return Ok(());
     };
     let roll_out = async {
         let is_superseded = |known: &&ContainerSummary| {
@@ -248,14 +223,8 @@ async fn repair(services: &Arc<Services>, service: &ServiceId) -> Result<()> {
             return Ok(());
         }
         tracing::warn!(%service, "restores the desired state of a service");
-        let rollout = Rollout::of_stored(
-            Arc::clone(services),
-            &desired,
-            revision.clone(),
-            (scope, CallerKind::Repair),
-            None,
-        )
-        .await?;
+        let shared = Arc::clone(services);
+        let rollout = Rollout::of_stored(shared, &desired, revision.clone(), scope, None).await?;
         rollout.run(&turn).await.map(drop)
     };
     let result = roll_out.await.map_err(Error::from);

@@ -26,26 +26,23 @@ pub(super) async fn begin(
     service: ServiceId,
     request: &RollbackRequest,
 ) -> Result<Operation<ApplyEvent, Applied>> {
-    require_desired_states(&services)?;
     let site = Arc::clone(&services.site);
+    require_desired_states(&site)?;
     let turn = site.lock(ClusterLock::Apply(service.clone())).await?;
     recorder::catch_up(&services, &service).await;
     let desired = history::read(&services, &service).await?;
-    let revision = select(&services, &desired, request).await?.clone();
+    let mut revision = select(&services, &desired, request).await?.clone();
     if let Some(creator) = revision.creator.filter(|node| *node != site.local.node) {
         let nodes = site.nodes();
-        let engine = nodes.engine(creator).cloned().ok_or_else(|| {
+        let Some(engine) = nodes.engine(creator).cloned() else {
             let (name, number) = (nodes.name(creator), revision.number);
-            let error = Error::new(
-                ErrorKind::Unavailable,
-                format!(
-                    "revision {number} of {service} mounts files of {name}, which is unreachable"
-                ),
+            let message = format!(
+                "revision {number} of {service} mounts files of {name}, which is unreachable"
             );
-            error.with_hint(format!(
-                "start {name}, or deploy that version from a host that has the files"
-            ))
-        })?;
+            let hint =
+                format!("start {name}, or deploy that version from a host that has the files");
+            return Err(Error::new(ErrorKind::Unavailable, message).with_hint(hint));
+        };
         let call = RollBack::with(service.to_string(), &request.clone().to(revision.number));
         return Ok(spawn_operation(&site, |_| async move {
             engine.ask(call).await?.map_err(from_failure)
@@ -53,18 +50,8 @@ pub(super) async fn begin(
     }
     Ok(spawn_operation(&site, |events| async move {
         let scope = Scope::Replicas(desired.numbers().count());
-        let revision = StoredRevision {
-            node: services.site.local.node,
-            ..revision
-        };
-        let rollout = Rollout::of_stored(
-            services,
-            &desired,
-            revision,
-            (scope, CallerKind::Api),
-            Some(events),
-        )
-        .await?;
+        revision.node = services.site.local.node;
+        let rollout = Rollout::of_stored(services, &desired, revision, scope, Some(events)).await?;
         let mut applied = rollout.run(&turn).await?;
         if rollout.template.has_hook && !applied.changes.is_empty() {
             applied.warnings.push(format!(
@@ -80,18 +67,11 @@ pub(crate) async fn on_request(
     services: Arc<Services>,
     RollBack { service, request }: RollBack,
 ) -> Result<Applied, Failure> {
-    let result = async {
-        begin(services, ServiceId::from_name(&service), &request)
-            .await?
-            .finished()
-            .await
-    };
+    let service = ServiceId::from_name(&service);
+    let result = async { begin(services, service, &request).await?.finished().await };
     result.await.map_err(|error| {
-        (
-            error.kind(),
-            error.message_with_causes(),
-            error.hint().map(str::to_owned),
-        )
+        let hint = error.hint().map(str::to_owned);
+        (error.kind(), error.message_with_causes(), hint)
     })
 }
 
@@ -108,23 +88,13 @@ async fn select<'a>(
 ) -> Result<&'a StoredRevision> {
     let (service, nodes, all) = (desired.service(), services.site.nodes(), desired.history());
     let containers = services.inventories.replicas_of(&nodes, &service);
-    for caller in Vec::from_iter(
-        containers
-            .iter()
-            .filter(|known| known.is_unstarted())
-            .filter_map(|known| Caller::of(known.labels())),
-    ) {
+    let unstarted = containers.iter().filter(|known| known.is_unstarted());
+    for caller in Vec::from_iter(unstarted.filter_map(|known| Caller::of(known.labels()))) {
         if !services.site.has_ended(&caller).await {
-            let error = Error::new(
-                ErrorKind::Conflict,
-                format!(
-                    "a client of {} is deploying {service}",
-                    nodes.name(caller.node)
-                ),
-            );
-            return Err(error.with_hint(
-                "wait for the end of that command; after its cancellation, that takes 20 s",
-            ));
+            let entry = nodes.name(caller.node);
+            let message = format!("a client of {entry} is deploying {service}");
+            let hint = "wait for the end of that command; after its cancellation, that takes 20 s";
+            return Err(Error::new(ErrorKind::Unavailable, message).with_hint(hint));
         }
     }
     // After an interrupted `up`, the version before that is still the current revision.
@@ -136,19 +106,12 @@ async fn select<'a>(
         None => all
             .get(usize::from(!is_interrupted))
             .ok_or_else(|| history::no_previous(&service))?,
-        Some(number) => all
-            .iter()
-            .find(|revision| revision.number == number)
-            .ok_or_else(|| {
-                let numbers =
-                    Vec::from_iter(all.iter().map(|revision| revision.number.to_string()))
-                        .join(", ");
-                Error::new(
-                    ErrorKind::NotFound,
-                    format!("{service} has no revision {number}"),
-                )
-                .with_hint(format!("choose one of {numbers}"))
-            })?,
+        Some(number) => all.iter().find(|own| own.number == number).ok_or_else(|| {
+            let numbers = Vec::from_iter(all.iter().map(|own| own.number.to_string()));
+            let message = format!("{service} has no revision {number}");
+            let hint = format!("choose one of {}", numbers.join(", "));
+            Error::new(ErrorKind::NotFound, message).with_hint(hint)
+        })?,
     };
     if (revision.has_data || containers.iter().any(|known| known.data.is_some()))
         && !request.confirm_data
@@ -164,17 +127,21 @@ async fn select<'a>(
 }
 
 impl Rollout {
-    /// Prepares the rollout of a revision that the cluster has stored.
+    /// Prepares the rollout of a revision that the cluster has stored. Without `events`, it has no client, and counts as a repair.
     pub(super) async fn of_stored(
         services: Arc<Services>,
         desired: &DesiredState,
         revision: StoredRevision,
-        (scope, kind): (Scope, CallerKind),
+        scope: Scope,
         events: Option<Events<ApplyEvent, Applied>>,
     ) -> Result<Self> {
         let (site, service) = (&services.site, desired.service());
         let template = custody::load_template(site, &service, &revision).await?;
         let (image_name, image) = images::provide(&services, &revision).await?;
+        let kind = match events {
+            Some(_) => CallerKind::Api,
+            None => CallerKind::Repair,
+        };
         let call = site.open_call(Caller::new(site.local.node, kind));
         let name_pattern = desired.versions.name_pattern.clone();
         Ok(Self {

@@ -21,12 +21,11 @@ use crate::decisions::steps::{Action, Situation};
 use crate::docker::labels;
 use crate::images::ClusterImage;
 use crate::model::{
-    AnyContainer, ContainerSummary, DesiredState, Member, Order, PendingRollout, Place, RunState,
-    ServiceId, StoredRevision,
+    AnyContainer, ContainerSummary, DesiredState, Member, Order, PendingRollout, Place, ServiceId,
+    StoredRevision,
 };
 use crate::services::creation::{self, Created};
 use crate::services::replacement::driver::Driver;
-
 use crate::services::replacement::{groups, listing, members, readiness, sidecars};
 use crate::services::revisions::{Template, custody, recorder};
 use crate::services::{Services, ports, start, workloads};
@@ -46,7 +45,7 @@ pub(super) struct Rollout {
     pub(super) service: ServiceId,
     pub(super) template: Template,
     pub(super) revision: StoredRevision,
-    /// See [`Goal::name_pattern`].
+    /// The name of each replica, with [`NUMBER_MARK`](crate::model::NUMBER_MARK) for its number.
     pub(super) name_pattern: String,
     pub(super) image: ClusterImage,
     /// The name by which all nodes can get the image. It differs from that of the template if that has moved to another image.
@@ -64,11 +63,8 @@ impl Rollout {
         match state::get(&self.services.inventories, &self.service) {
             Some(deployment) => applied.deployment = deployment,
             None if self.is_applied() => {
-                provisions::release_network(
-                    &self.services,
-                    self.service.project().unwrap_or_default(),
-                )
-                .await
+                let project = self.service.project().unwrap_or_default();
+                provisions::release_network(&self.services, project).await
             }
             None => {}
         }
@@ -99,46 +95,36 @@ impl Rollout {
     }
 
     fn empty_result(&self) -> Applied {
-        Applied::new(
-            Deployment::absent(self.service.to_string()),
-            Vec::new(),
-            Vec::new(),
-        )
+        let absent = Deployment::absent(self.service.to_string());
+        Applied::new(absent, Vec::new(), Vec::new())
     }
 
     fn is_applied(&self) -> bool {
         self.template.settings.labels().is_applied()
     }
 
-    pub(super) fn goal(&self) -> Goal<'_> {
-        let replicas = match self.scope {
-            Scope::Replicas(count) => count,
-            Scope::Repair => 0,
-        };
-        Goal {
-            name_pattern: &self.name_pattern,
-            revision: &self.revision.id,
-            replicas,
-        }
+    fn desired(&self) -> DesiredState {
+        self.services.inventories.desired(&self.service)
+    }
+
+    async fn change_desired(&self, change: impl Fn(&mut DesiredState)) -> Result<()> {
+        let inventories = &self.services.inventories;
+        Ok(inventories.change_desired(&self.service, change).await?)
     }
 
     fn compare<'m>(&self, members: &'m [Member]) -> Differences<'m> {
+        let revision = &self.revision.id;
         match self.scope {
-            Scope::Replicas(_) => self.goal().compare(members),
-            Scope::Repair => self
-                .goal()
-                .compare_for_repair(&self.services.inventories.desired(&self.service), members),
+            Scope::Replicas(replicas) => Goal { revision, replicas }.compare(members),
+            Scope::Repair => Differences::for_repair(&self.desired(), revision, members),
         }
     }
 
     /// A caller that does not read its events must not delay the deploy.
     pub(super) fn report(&self, stage: ApplyStage, subject: &str, node: NodeAddr) {
         if let Some(events) = &self.events {
-            let _ = events.try_send(Update::Event(ApplyEvent::new(
-                stage,
-                subject.to_owned(),
-                node,
-            )));
+            let event = ApplyEvent::new(stage, subject.to_owned(), node);
+            let _ = events.try_send(Update::Event(event));
         }
     }
 
@@ -184,17 +170,12 @@ impl Rollout {
             Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
             Err(error) => return Err(self.give_up(error).await),
         };
-        let is_surplus = |member: &Member| {
-            differences
-                .surplus
-                .iter()
-                .chain(&differences.duplicates)
-                .any(|other| other.key == member.key)
+        let is_replica = |member: &&Member| {
+            let mut removed = differences.surplus.iter().chain(&differences.duplicates);
+            member.place == Place::Current && removed.all(|other| other.key != member.key)
         };
-        self.commit(Vec::from_iter(members.iter().filter(|member| {
-            member.place == Place::Current && !is_surplus(member)
-        })))
-        .await?;
+        let replicas = Vec::from_iter(members.iter().filter(is_replica));
+        self.commit(&replicas).await?;
         // The deploy has not waited for the replicas that it could not have rolled back.
         let is_unconfirmed = |member: &&Member| {
             let is_new = created.iter().any(|new| new.plan.placed.key == member.key);
@@ -204,14 +185,9 @@ impl Rollout {
         };
         // A failover must not wait for these.
         drop(driver);
-        let confirmations = members
-            .iter()
-            .filter(is_unconfirmed)
-            .map(|member| self.confirm(member));
-        join_all(Vec::from_iter(confirmations))
-            .await
-            .into_iter()
-            .collect::<Result<()>>()?;
+        let unconfirmed = members.iter().filter(is_unconfirmed);
+        let confirmations = Vec::from_iter(unconfirmed.map(|member| self.confirm(member)));
+        Result::<()>::from_iter(join_all(confirmations).await)?;
         let completed = Box::pin(workloads::complete_service(inventories, &self.service)).await;
         Ok(completed
             .map_err(|error| error.with_hint("correct the cause, or deploy another version"))?)
@@ -253,11 +229,10 @@ impl Rollout {
 
     /// Stores the goal, so that another node can finish the rollout.
     async fn store_goal(&self) -> Result<()> {
-        let (inventories, Scope::Replicas(replicas)) = (&self.services.inventories, self.scope)
-        else {
+        let Scope::Replicas(replicas) = self.scope else {
             return Ok(());
         };
-        if inventories.has_desired_states() {
+        if self.services.inventories.has_desired_states() {
             custody::store_template(&self.services.site, &self.service, &self.template).await?;
         }
         let pending = PendingRollout {
@@ -269,37 +244,28 @@ impl Rollout {
             desired.assign_manager(self.is_applied(), &self.name_pattern);
             desired.change_versions(|versions| versions.pending = Some(pending.clone()));
         };
-        Ok(inventories.change_desired(&self.service, store).await?)
+        self.change_desired(store).await
     }
 
     /// Withdraws the stored goal after an error, and returns that. A repair then restores the current revision where that is necessary.
     async fn give_up(&self, error: Error) -> Error {
         let withdraw = |desired: &mut DesiredState| desired.withdraw_pending(&self.call.caller);
         // After a failure of this, the next attempt at the goal withdraws it.
-        let _ = self
-            .services
-            .inventories
-            .change_desired(&self.service, withdraw)
-            .await;
+        let _ = self.change_desired(withdraw).await;
         error
     }
 
     /// Makes the revision the current one, with these replicas.
-    async fn commit(&self, replicas: Vec<&Member>) -> Result<()> {
-        let (services, numbers) = (
-            &*self.services,
-            BTreeSet::from_iter(replicas.iter().map(|member| member.number)),
-        );
-        let desired = services.inventories.desired(&self.service);
+    async fn commit(&self, replicas: &[&Member]) -> Result<()> {
+        let (services, desired) = (&*self.services, self.desired());
+        let numbers = BTreeSet::from_iter(replicas.iter().map(|member| member.number));
         let has_template = desired
             .kept_revisions()
             .any(|stored| stored.template == self.revision.template);
         let is_current = desired.current().map(|current| &current.template)
             == (!numbers.is_empty()).then_some(&self.revision.template)
             && desired.numbers().eq(numbers.iter().copied())
-            && numbers
-                .iter()
-                .all(|number| desired.run_state(*number) == Some(RunState::Running))
+            && numbers.iter().all(|number| desired.should_run(*number))
             && (desired.versions.pending.is_none() && desired.overruled().is_none());
         if is_current
             || matches!(self.scope, Scope::Repair)
@@ -324,10 +290,7 @@ impl Rollout {
             (desired.versions.pending, desired.versions.is_suspended) = (None, false);
             desired.reset_replicas(numbers.iter().copied());
         };
-        services
-            .inventories
-            .change_desired(&self.service, commit)
-            .await?;
+        self.change_desired(commit).await?;
         let (shared, service) = (Arc::clone(&self.services), self.service.clone());
         services
             .site
@@ -337,10 +300,8 @@ impl Rollout {
 
     /// Waits until the other members of its group are ready, if the rollout replaces a container.
     async fn take_turn_in_group(&self) -> Result<Option<Lease>> {
-        let (inventories, group) = (
-            &self.services.inventories,
-            ServiceId::group(self.template.settings.labels(), ""),
-        );
+        let inventories = &self.services.inventories;
+        let group = ServiceId::group(self.template.settings.labels(), "");
         let is_own = |known: &ContainerSummary| known.is_in_unit(&self.service);
         let is_outdated =
             |known: &ContainerSummary| is_own(known) && known.revision() != self.revision.id;
@@ -440,14 +401,9 @@ impl Rollout {
 
 fn record_creation(applied: &mut Applied, plan: &Plan, differences: &Differences<'_>) {
     let replica = plan.replica().to_owned();
+    let mut predecessors = differences.outdated.iter();
     let kind = match plan.order().stops_first() {
-        _ if differences
-            .outdated
-            .iter()
-            .all(|old| old.replica.0 != replica) =>
-        {
-            ChangeKind::Create
-        }
+        _ if predecessors.all(|old| old.replica.0 != replica) => ChangeKind::Create,
         true => ChangeKind::Recreate,
         false => ChangeKind::Replace,
     };
@@ -463,10 +419,7 @@ fn record_others(applied: &mut Applied, differences: &Differences<'_>) {
     let removed = differences.duplicates.iter().chain(&differences.surplus);
     let starts = stopped.map(|member| (member, ChangeKind::Start));
     for (member, kind) in starts.chain(removed.map(|member| (member, ChangeKind::Remove))) {
-        applied.changes.push(PlannedChange::new(
-            member.replica.to_string(),
-            kind,
-            member.node,
-        ));
+        let change = PlannedChange::new(member.replica.to_string(), kind, member.node);
+        applied.changes.push(change);
     }
 }

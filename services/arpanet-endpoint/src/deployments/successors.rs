@@ -10,8 +10,10 @@ use super::rollout::Rollout;
 use crate::decisions::ownership;
 use crate::decisions::replicas::Differences;
 use crate::decisions::request::ContainerRequest;
-use crate::docker::{Container, ContainerName, labels};
-use crate::model::{AnyContainer, Generation, Member, NO_PREDECESSOR, Order, temporary_name};
+use crate::docker::{Container, ContainerName, Mount, labels};
+use crate::model::{
+    AnyContainer, Generation, Member, NO_PREDECESSOR, Order, replica_name, temporary_name,
+};
 use crate::services::creation::Created;
 use crate::services::ports;
 use crate::services::replacement::members;
@@ -31,19 +33,13 @@ pub(super) struct NewReplica {
 impl Rollout {
     /// Returns the requests for all new containers.
     pub(super) async fn requests(&self, differences: &Differences<'_>) -> Result<Vec<NewReplica>> {
-        let mut requests = Vec::new();
+        let (inventories, mut requests) = (&self.services.inventories, Vec::new());
         for old in &differences.outdated {
             requests.push(self.request(old.number, &old.replica, Some(old)).await?);
         }
         for &number in &differences.added {
-            let name = self.goal().name(number);
-            if self
-                .services
-                .inventories
-                .check_name_is_free(&name)
-                .await
-                .is_err()
-            {
+            let name = replica_name(&self.name_pattern, number);
+            if inventories.check_name_is_free(&name).await.is_err() {
                 return Err(ownership::name_is_taken(&name).into());
             }
             requests.push(self.request(number, &name, None).await?);
@@ -57,35 +53,23 @@ impl Rollout {
         replica: &ContainerName,
         predecessor: Option<&Member>,
     ) -> Result<NewReplica> {
-        let (site, mut settings, mut sidecars) = (
-            &self.services.site,
-            self.template.replica(number, replica),
-            Vec::new(),
-        );
+        let site = &self.services.site;
+        let (mut settings, mut sidecars) = (self.template.replica(number, replica), Vec::new());
         if let Some(old) = predecessor.filter(|old| !old.is_lost) {
             let engine = site.nodes().live_engine(old.node)?.clone();
             let earlier = engine.inspect(&old.id).await?;
             // As in Compose, a successor keeps the anonymous volumes, which can be all data of a database.
-            for mount in self
-                .image
-                .facts()
-                .mounts_with(&settings)
-                .iter()
-                .filter(|own| own.is_anonymous())
-            {
-                if let Some(volume) = earlier
-                    .mounts()
-                    .iter()
-                    .find(|old| old.is_anonymous() && old.target == mount.target)
-                {
+            let mut volumes = earlier.mounts();
+            volumes.retain(Mount::is_anonymous);
+            let mounts = self.image.facts().mounts_with(&settings);
+            for mount in mounts.iter().filter(|own| own.is_anonymous()) {
+                if let Some(volume) = volumes.iter().find(|old| old.target == mount.target) {
                     settings.pin_volume(volume, false);
                 }
             }
             // The owner in the template of a sidecar has been replaced since.
-            if let Some(owner) = earlier
-                .settings()
-                .owner()
-                .filter(|_| settings.owner().is_some())
+            if settings.owner().is_some()
+                && let Some(owner) = earlier.settings().owner()
             {
                 settings.set_owner(owner);
             }
@@ -107,11 +91,9 @@ impl Rollout {
         let shown_image = Some(settings.image().to_owned()).filter(|name| *name != self.image_name);
         settings.set_image(&self.image_name);
         let id = predecessor.map_or(NO_PREDECESSOR, |old| &old.id);
-        let mut request = ContainerRequest::new(
-            &temporary_name(id, replica),
-            settings,
-            site.parameters_for(self.template.version),
-        )?;
+        let parameters = site.parameters_for(self.template.version);
+        let mut request =
+            ContainerRequest::new(&temporary_name(id, replica), settings, parameters)?;
         request.predecessor = Some(format!("{id:.12}"));
         request.image_id.clone_from(&self.image.latest.id);
         (request.shown_image, request.caller) = (shown_image, Some(self.call.caller.clone()));
@@ -153,12 +135,10 @@ impl Rollout {
             return Ok(created);
         };
         // The node of each also removes it when this call has ended, and so it does with new sidecars.
-        join_all(Vec::from_iter(
-            created
-                .iter()
-                .map(|new| members::remove(&new.engine, new.container.id())),
-        ))
-        .await;
+        let removals = created
+            .iter()
+            .map(|new| members::remove(&new.engine, new.container.id()));
+        join_all(Vec::from_iter(removals)).await;
         Err(error)
     }
 

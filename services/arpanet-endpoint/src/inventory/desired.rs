@@ -3,7 +3,7 @@
 //! The writer of a change publishes the whole state in its inventory, which all nodes store. A reader merges the copies of all
 //! inventories. A node withdraws a copy that another one includes, and adopts those of a node that is down or has lost them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,12 +15,11 @@ use tokio::time::timeout;
 
 use super::{Inventories, StoredState};
 use crate::docker::{ContainerIdBuf, labels};
-use crate::error::{Error, Fault, Result};
+use crate::error::Result;
 use crate::model::{
-    AnyContainer, Capability, ContainerSummary, DesiredState, DesiredStates, RunState, ServiceId,
-    Vanished, by_service, merge_states,
+    AnyContainer, Caller, Capability, ContainerSummary, DesiredState, DesiredStates, Place,
+    RunState, ServiceId, Vanished, by_service, merge_states, replica_name,
 };
-use crate::model::{Caller, Place};
 use crate::transport::{Node, Nodes, peer_requests};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -68,7 +67,7 @@ pub(super) fn stand_in(state: &DesiredState, number: u32, local: NodeAddr) -> Op
     }
     let container = ContainerSummary {
         id: ContainerIdBuf(id.clone()),
-        name: state.replica_name(number),
+        name: replica_name(&state.versions.name_pattern, number),
         image: revision.map(|own| own.image.clone()).unwrap_or_default(),
         created: revision
             .and_then(|own| own.deployed_at.try_into().ok())
@@ -93,30 +92,13 @@ impl Inventories {
         self.site.nodes().all_have(Capability::DESIRED_STATE)
     }
 
-    /// Fails unless the cluster [has desired states](Self::has_desired_states).
-    pub(crate) fn require_desired_states(&self) -> Result<()> {
-        let nodes = self.site.nodes();
-        let Some(Node { name, .. }) = nodes
-            .iter()
-            .find(|node| node.is(|info| info.capability() < Capability::DESIRED_STATE))
-        else {
-            return Ok(());
-        };
-        let message = format!(
-            "the cluster stores no revisions while {name} has an earlier version of arpanet2"
-        );
-        Err(Error::new(Fault::Unsupported, message)
-            .with_hint(format!("run arpanet2 upgrade on {name}")))
-    }
-
     fn merge_desired(&self, own: &StoredState, service: &ServiceId) -> DesiredState {
         let (nodes, mut state) = (self.site.nodes(), DesiredState::new(service));
-        let all = self
-            .others(&nodes)
-            .map(|(_, other)| &other.desired)
-            .chain([&own.desired]);
-        for copy in Vec::from_iter(all.filter_map(|states| states.get(&state.name))) {
-            state.merge(copy);
+        let others = self.others(&nodes).map(|(_, other)| &other.desired);
+        for states in others.chain([&own.desired]) {
+            if let Some(copy) = states.get(&state.name) {
+                state.merge(copy);
+            }
         }
         state
     }
@@ -149,6 +131,15 @@ impl Inventories {
             .containers()
             .filter(|known| known.is_in_unit(service) && known.managed_service().is_some());
         own.filter(|known| !removals.covers(*known)).collect()
+    }
+
+    /// Same as [`replicas_of`](Self::replicas_of), for all services by their names.
+    pub(crate) fn all_replicas<'a>(
+        &self,
+        nodes: &'a Nodes,
+    ) -> BTreeMap<String, Vec<&'a ContainerSummary>> {
+        let removals = self.removals();
+        by_service(nodes.containers().filter(|known| !removals.covers(*known)))
     }
 
     /// Whether each inventory has all containers that a command has announced, so that a difference is no delay.
@@ -231,30 +222,21 @@ impl Inventories {
 
     /// Returns a [stand-in](stand_in) for each replica that should run, and has no container.
     pub(crate) fn missing_replicas(&self) -> Vec<Vanished> {
-        let (nodes, removals) = (self.site.nodes(), self.removals());
+        let nodes = self.site.nodes();
         if !self.has_desired_states() || !are_all_known(&nodes) {
             return Vec::new();
         }
-        let containers = by_service(nodes.containers().filter(|known| !removals.covers(*known)));
-        let mut missing = Vec::new();
+        let (replicas, mut missing) = (self.all_replicas(&nodes), Vec::new());
         for (name, state) in &self.all_desired() {
-            let all = containers.get(name).map_or(&[][..], Vec::as_slice);
-            for number in state
-                .numbers()
-                .filter(|number| state.run_state(*number) == Some(RunState::Running))
-            {
-                let own = all.iter().filter(|known| known.number() == number);
-                // Compose stops and removes a stand-in after it has created the successor.
-                let replaces = |id: &str| {
-                    own.clone().all(|known| {
-                        known
-                            .predecessor()
-                            .is_some_and(|start| id.starts_with(start))
-                    })
-                };
-                if replaces(&stand_in_id(state, number)) {
-                    missing.extend(stand_in(state, number, self.site.local.node));
-                }
+            // Compose stops and removes a stand-in after it has created the successor.
+            let replaces_stand_in = |known: &ContainerSummary| {
+                let is_stand_in = |start| stand_in_id(state, known.number()).starts_with(start);
+                known.predecessor().is_some_and(is_stand_in)
+            };
+            let containers = replicas.get(name).into_iter().flatten();
+            let present = containers.filter(|known| !replaces_stand_in(known));
+            for number in state.missing(present.map(|known| known.number())) {
+                missing.extend(stand_in(state, number, self.site.local.node));
             }
         }
         missing
@@ -268,12 +250,10 @@ impl Inventories {
         };
         let lost = Vec::from_iter(earlier.iter().filter(is_lost));
         if !lost.is_empty() {
-            log_failure(
-                self.change(|own| {
-                    own.desired = merge_states(own.desired.values().chain(lost)).into()
-                })
-                .await,
-            );
+            let adopt = |own: &mut StoredState| {
+                own.desired = merge_states(own.desired.values().chain(lost)).into()
+            };
+            log_failure(self.change(adopt).await);
         }
     }
 
@@ -297,8 +277,7 @@ impl Inventories {
         }
         let foreign = Vec::from_iter(others.flat_map(copies_of));
         let merged = merge_states(foreign.into_iter().chain(copies.values()));
-        let removals = self.removals();
-        let containers = by_service(nodes.containers().filter(|known| !removals.covers(*known)));
+        let containers = self.all_replicas(&nodes);
         let (is_active, is_current) = (self.has_desired_states(), self.are_current());
         copies.retain(|name, copy| {
             let mut state = merged[name].clone();
@@ -313,10 +292,8 @@ impl Inventories {
             }
             // Of two equal copies, that of the lower address stays.
             let replaces = |node: &&Node| {
-                let theirs = node
-                    .inventory
-                    .as_ref()
-                    .and_then(|inventory| inventory.desired.get(name));
+                let inventory = node.inventory.as_ref();
+                let theirs = inventory.and_then(|inventory| inventory.desired.get(name));
                 theirs.is_some_and(|theirs| {
                     theirs.includes(copy) && (theirs != copy || node.address < local)
                 })
@@ -326,12 +303,8 @@ impl Inventories {
         // A tombstone stays as long as a node has a copy that it must cancel.
         let all = nodes.iter().flat_map(copies_of);
         let in_use = BTreeSet::from_iter(all.filter(|copy| copy.exists()).map(|copy| &copy.name));
-        let mut tombstones = Vec::from_iter(
-            copies
-                .values()
-                .filter(|copy| !copy.exists() && !in_use.contains(&copy.name))
-                .cloned(),
-        );
+        let is_unused = |copy: &&DesiredState| !copy.exists() && !in_use.contains(&copy.name);
+        let mut tombstones = Vec::from_iter(copies.values().filter(is_unused).cloned());
         tombstones.sort_by(|a, b| b.versions.cmp(&a.versions));
         for tombstone in tombstones.iter().skip(MAX_TOMBSTONES) {
             copies.remove(&tombstone.name);
@@ -344,9 +317,7 @@ impl Inventories {
 fn drop_idle_replicas(state: &mut DesiredState, containers: &[&ContainerSummary]) {
     let existed = state.exists();
     for number in Vec::from_iter(state.numbers()) {
-        if state.run_state(number) != Some(RunState::Running)
-            && containers.iter().all(|known| known.number() != number)
-        {
+        if !state.should_run(number) && containers.iter().all(|known| known.number() != number) {
             state.set_run_state(number, RunState::Removed);
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Compose does not announce its goal, and earlier releases have stored none. So their revisions are read from the containers.
 
-use crate::model::{AnyContainer, ContainerSummary, DesiredState, Place};
+use crate::model::{AnyContainer, ContainerSummary, DesiredState};
 
 /// The parts of a service that its desired state lacks.
 #[derive(Debug)]
@@ -18,23 +18,20 @@ pub struct Unrecorded<'a> {
 impl<'a> Unrecorded<'a> {
     /// Returns `None` if the state has everything.
     pub fn find(desired: &DesiredState, containers: &[&'a ContainerSummary]) -> Option<Self> {
-        let has_name = |known: &&ContainerSummary| {
-            known.place() == Place::Current && known.predecessor().is_none()
-        };
-        let started = containers
-            .iter()
-            .copied()
-            .filter(|known| has_name(known) && !known.is_unstarted());
+        if desired.versions.pending.is_some() {
+            return None;
+        }
+        let has_started =
+            |known: &&ContainerSummary| known.has_replica_name() && !known.is_unstarted();
+        let started = containers.iter().copied().filter(has_started);
         let adopted = Vec::from_iter(started.clone().filter(|known| desired.can_adopt(*known)));
         let replicas = started.filter(|known| {
             desired.run_state(known.number()).is_some() || desired.can_adopt(*known)
         });
         let newest = replicas.clone().max_by_key(|known| known.placed_at())?;
         let (revision, is_applied) = (newest.revision(), newest.labels().is_applied());
-        let source = match desired
-            .current()
-            .filter(|_| desired.versions.is_applied == is_applied)
-        {
+        let has_same_manager = desired.versions.is_applied == is_applied;
+        let source = match desired.current().filter(|_| has_same_manager) {
             None => Some(newest),
             Some(current) if current.id != revision && is_applied => {
                 (desired.versions.is_suspended || desired.predates(newest)).then_some(newest)
@@ -48,25 +45,20 @@ impl<'a> Unrecorded<'a> {
                 !is_applied && newest.is_from_client() && newest.placed_at() > current.generation
             }),
         };
-        let is_settled = containers
-            .iter()
-            .all(|known| has_name(known) && (!known.is_unstarted() || known.is_abandoned()));
-        (desired.versions.pending.is_none() && (source.is_some() || !adopted.is_empty())).then_some(
-            Self {
-                source,
-                adopted,
-                is_settled,
-            },
-        )
+        let is_settled = containers.iter().all(|known| {
+            known.has_replica_name() && (!known.is_unstarted() || known.is_abandoned())
+        });
+        (source.is_some() || !adopted.is_empty()).then_some(Self {
+            source,
+            adopted,
+            is_settled,
+        })
     }
 
     /// Returns the container whose node records the service.
     pub fn latest(&self) -> Option<&'a ContainerSummary> {
-        self.source.or_else(|| {
-            self.adopted
-                .iter()
-                .copied()
-                .max_by_key(|known| known.placed_at())
-        })
+        let adopted = self.adopted.iter().copied();
+        self.source
+            .or(adopted.max_by_key(|known| known.placed_at()))
     }
 }

@@ -1,19 +1,13 @@
 //! Decides which replicas of a service an `apply`, a rollback or a repair keeps, replaces, adds and removes.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::docker::ContainerNameBuf;
-use crate::model::NUMBER_MARK;
-use crate::model::{DesiredState, RunState};
-use crate::model::{Member, Place};
+use crate::model::{DesiredState, Member, Place};
 
 /// The service that a client has requested.
 #[derive(Debug, Clone, Copy)]
 pub struct Goal<'a> {
-    /// The name of each replica, with [`NUMBER_MARK`] for its number.
-    pub name_pattern: &'a str,
     pub revision: &'a str,
     pub replicas: usize,
 }
@@ -31,7 +25,20 @@ pub struct Differences<'a> {
     pub duplicates: Vec<&'a Member>,
 }
 
-impl Differences<'_> {
+impl<'a> Differences<'a> {
+    /// Returns what a repair with this revision changes. It restores the desired replicas, and skips stopped and lost ones.
+    pub fn for_repair(desired: &DesiredState, revision: &str, members: &'a [Member]) -> Self {
+        let replicas = BTreeSet::from_iter(members.iter().map(|member| &member.replica)).len();
+        let mut differences = Goal { revision, replicas }.compare(members);
+        let is_repaired = |member: &&Member| desired.should_run(member.number) && !member.is_lost;
+        differences.kept.clear();
+        differences.outdated.retain(is_repaired);
+        differences.duplicates.retain(is_repaired);
+        let numbers = members.iter().map(|member| member.number);
+        differences.added = desired.missing(numbers).collect();
+        differences
+    }
+
     /// Whether a container must be created or removed.
     pub fn has_changes(&self) -> bool {
         !(self.outdated.is_empty()
@@ -42,10 +49,6 @@ impl Differences<'_> {
 }
 
 impl Goal<'_> {
-    pub fn name(&self, number: u32) -> ContainerNameBuf {
-        ContainerNameBuf(self.name_pattern.replace(NUMBER_MARK, &number.to_string()))
-    }
-
     fn is_met_by(&self, member: &Member) -> bool {
         member.revision == self.revision && (!member.is_lost || member.serves_unseen)
     }
@@ -75,30 +78,6 @@ impl Goal<'_> {
         }
         (differences.kept, differences.outdated) =
             remaining.into_iter().partition(|own| self.is_met_by(own));
-        differences
-    }
-
-    /// Same as [`compare`](Self::compare), for a repair. That restores the desired replicas, and leaves stopped and lost ones alone.
-    pub fn compare_for_repair<'m>(
-        &self,
-        desired: &DesiredState,
-        members: &'m [Member],
-    ) -> Differences<'m> {
-        let should_run = |number: u32| desired.run_state(number) == Some(RunState::Running);
-        let replicas = BTreeSet::from_iter(members.iter().map(|member| &member.replica)).len();
-        let mut differences = Self { replicas, ..*self }.compare(members);
-        differences.kept.clear();
-        differences
-            .outdated
-            .retain(|member| should_run(member.number) && !member.is_lost);
-        differences
-            .duplicates
-            .retain(|member| should_run(member.number) && !member.is_lost);
-
-        let is_missing = |number: &u32| {
-            should_run(*number) && members.iter().all(|member| member.number != *number)
-        };
-        differences.added = desired.numbers().filter(is_missing).collect();
         differences
     }
 

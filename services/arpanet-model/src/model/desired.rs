@@ -3,7 +3,7 @@
 //! No leader orders the changes. Each part has a *generation*, and the highest one wins, so all nodes reach the same state in any order.
 //! A generation is a time in nanoseconds, and higher than all that its writer has known for the service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::NodeAddr;
 use arpanet_core::application::ServingState;
@@ -122,6 +122,13 @@ pub enum Difference<'a> {
     Surplus(&'a ContainerSummary),
 }
 
+impl ContainerSummary {
+    /// Whether it has the name of its replica, and neither a suffix nor a temporary name.
+    pub(crate) fn has_replica_name(&self) -> bool {
+        self.place() == Place::Current && self.predecessor().is_none()
+    }
+}
+
 impl StoredRevision {
     pub fn describe(&self) -> Revision {
         let (image, image_id) = (self.image.clone(), self.image_id.clone());
@@ -199,8 +206,15 @@ impl DesiredState {
         Some(self.replicas.get(&number)?.1).filter(|state| *state != RunState::Removed)
     }
 
-    pub fn replica_name(&self, number: u32) -> ContainerNameBuf {
-        ContainerNameBuf((self.versions.name_pattern).replace(NUMBER_MARK, &number.to_string()))
+    pub fn should_run(&self, number: u32) -> bool {
+        self.run_state(number) == Some(RunState::Running)
+    }
+
+    /// Iterates over the numbers of the replicas that should run, except for the `present` ones.
+    pub fn missing(&self, present: impl Iterator<Item = u32>) -> impl Iterator<Item = u32> {
+        let present = BTreeSet::from_iter(present);
+        self.numbers()
+            .filter(move |number| self.should_run(*number) && !present.contains(number))
     }
 
     /// Returns the revisions of an existing service, with the current one first.
@@ -217,12 +231,10 @@ impl DesiredState {
 
     /// Iterates over the revisions whose templates and images the cluster must keep.
     pub fn kept_revisions(&self) -> impl Iterator<Item = &StoredRevision> {
-        let pending = self
-            .versions
-            .pending
+        let pending = self.versions.pending.iter();
+        self.history()
             .iter()
-            .map(|pending| &pending.revision);
-        self.history().iter().chain(pending)
+            .chain(pending.map(|goal| &goal.revision))
     }
 
     pub fn overruled(&self) -> Option<&StoredRevision> {
@@ -291,12 +303,8 @@ impl DesiredState {
 
     /// Withdraws the goal of this caller. Does nothing if another one has replaced it.
     pub fn withdraw_pending(&mut self, caller: &Caller) {
-        if self
-            .versions
-            .pending
-            .iter()
-            .any(|pending| pending.caller == *caller)
-        {
+        let pending = self.versions.pending.as_ref();
+        if pending.is_some_and(|goal| goal.caller == *caller) {
             self.change_versions(|versions| versions.pending = None);
         }
     }
@@ -335,20 +343,16 @@ impl DesiredState {
 
     /// Changes a replica that should exist. Does nothing for another one.
     pub fn set_run_state(&mut self, number: u32, state: RunState) {
-        if self
-            .run_state(number)
-            .is_some_and(|current| current != state)
-        {
-            self.replicas
-                .insert(number, (self.next_generation(), state));
+        if self.run_state(number).is_some_and(|own| own != state) {
+            let generation = self.next_generation();
+            self.replicas.insert(number, (generation, state));
         }
     }
 
     /// Records that a client has removed the last container of a replica, also if that was not [adopted](Self::adopt) yet.
     pub fn remove_replica(&mut self, container: &dyn AnyContainer) {
-        let generation = self
-            .next_generation()
-            .max(container.placed_at().saturating_add(1));
+        let after_creation = container.placed_at().saturating_add(1);
+        let generation = self.next_generation().max(after_creation);
         if container.number() <= MAX_NUMBER {
             self.replicas
                 .insert(container.number(), (generation, RunState::Removed));
@@ -400,27 +404,15 @@ impl DesiredState {
 
     /// Compares the service with all its containers. A replica that is being replaced has no difference.
     pub fn compare<'a>(&self, containers: &[&'a ContainerSummary]) -> Vec<Difference<'a>> {
-        let should_run = |number: u32| self.run_state(number) == Some(RunState::Running);
-        let is_missing = |number: &u32| {
-            should_run(*number) && containers.iter().all(|known| known.number() != *number)
-        };
-        let mut differences =
-            Vec::from_iter(self.numbers().filter(is_missing).map(Difference::Missing));
-        let is_settled = |known: &&ContainerSummary| {
-            known.place() == Place::Current && known.predecessor().is_none()
-        };
+        let numbers = containers.iter().map(|known| known.number());
+        let mut differences = Vec::from_iter(self.missing(numbers).map(Difference::Missing));
         let has_goal = self.versions.pending.is_none()
             && (self.reset_at > 0 || self.current().is_some())
             && !containers.iter().any(|known| self.predates(*known));
         for &known in containers {
             let number = known.number();
-            let of_replica = Vec::from_iter(
-                containers
-                    .iter()
-                    .copied()
-                    .filter(|other| other.number() == number),
-            );
-            if !of_replica.iter().all(is_settled) {
+            let of_replica = containers.iter().filter(|other| other.number() == number);
+            if !of_replica.clone().all(|other| other.has_replica_name()) {
                 continue;
             }
             let is_managed =
@@ -429,7 +421,7 @@ impl DesiredState {
                 None => {
                     (is_managed && !self.can_adopt(known)).then_some(Difference::Surplus(known))
                 }
-                Some(RunState::Running) if of_replica.len() > 1 => {
+                Some(RunState::Running) if of_replica.count() > 1 => {
                     is_managed.then_some(Difference::Duplicate(known))
                 }
                 Some(RunState::Running)
@@ -457,6 +449,11 @@ pub fn name_pattern(name: &str, number: u32) -> String {
         .strip_suffix(&number.to_string())
         .filter(|start| start.ends_with(['-', '_']));
     start.map_or_else(|| name.to_owned(), |start| format!("{start}{NUMBER_MARK}"))
+}
+
+/// Returns the name that a [pattern](Versions::name_pattern) gives the replica with this number.
+pub fn replica_name(pattern: &str, number: u32) -> ContainerNameBuf {
+    ContainerNameBuf(pattern.replace(NUMBER_MARK, &number.to_string()))
 }
 
 /// Merges copies of desired states.

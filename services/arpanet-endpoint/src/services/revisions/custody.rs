@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::{Template, images};
-use crate::error::{Error, Result};
+use crate::error::{Error, Fault, Optional, Result};
 use crate::model::{AnyContainer, EngineInfo, ServiceId, StoredRevision, stable_hash};
 use crate::services::Services;
 use crate::services::reconciler::{Duty, Wake};
@@ -119,13 +119,16 @@ pub(crate) async fn store_template(
     template: &Template,
 ) -> Result<()> {
     let (template, nodes) = (json!(template), site.nodes());
-    let others = template_keepers(&nodes, service)
-        .into_iter()
-        .filter(|engine| engine.node != site.local.node);
-    let copies = join_all(Vec::from_iter(
-        others.map(|engine| engine.ask(StoreTemplate::with(&template))),
-    ));
-    tokio::join!(store_here(site, &template), copies).0
+    let mut others = template_keepers(&nodes, service);
+    others.retain(|engine| engine.node != site.local.node);
+    let copies = others
+        .iter()
+        .map(|engine| engine.ask(StoreTemplate::with(&template)));
+    tokio::join!(
+        store_here(site, &template),
+        join_all(Vec::from_iter(copies))
+    )
+    .0
 }
 
 /// Handles [`StoreTemplate`].
@@ -149,44 +152,32 @@ async fn fetch(site: &Site, service: &ServiceId, revision: &StoredRevision) -> R
     }
     let (nodes, mut unreachable) = (site.nodes(), None);
     for node in ranked(&nodes, service) {
-        let answer = async {
-            node.engine
-                .as_ref()?
-                .ask(GetTemplate::with(&revision.template))
-                .await
-                .ok()
-        };
+        let request = GetTemplate::with(&revision.template);
+        let answer = async { node.engine.as_ref()?.ask(request).await.ok() };
         match answer.await {
             Some(Some(template)) => return Ok(template),
             Some(None) => {}
             None => unreachable = unreachable.or(Some(node)),
         }
     }
+    let subject = format!("the settings of this revision of {service}");
     Err(match unreachable {
-        Some(node) => node.unreachable(&format!(
-            "the settings of this revision of {service} can be"
-        )),
-        None => Error::not_found(format!(
-            "no node has the settings of this revision of {service}"
-        ))
-        .with_hint("deploy that version again"),
+        Some(node) => node.unreachable(&format!("{subject} can be")),
+        None => Error::not_found(format!("no node has {subject}"))
+            .with_hint("deploy that version again"),
     })
 }
 
 /// Wakes the nodes that keep the images of a service, after a change of its history.
 pub(crate) async fn notify(services: &Services, service: &ServiceId) {
     let (desired, nodes) = (services.inventories.desired(service), services.site.nodes());
-    let keepers = desired
-        .history()
-        .iter()
-        .flat_map(|revision| image_keepers(&services.site, service, revision));
-    let engines = BTreeSet::from_iter(keepers)
-        .into_iter()
-        .filter_map(|node| nodes.engine(node));
-    join_all(Vec::from_iter(
-        engines.map(|engine| engine.ask(CheckCustody::with())),
-    ))
-    .await;
+    let mut keepers = BTreeSet::new();
+    for revision in desired.history() {
+        keepers.extend(image_keepers(&services.site, service, revision));
+    }
+    let engines = keepers.into_iter().filter_map(|node| nodes.engine(node));
+    let requests = engines.map(|engine| engine.ask(CheckCustody::with()));
+    join_all(Vec::from_iter(requests)).await;
 }
 
 /// Removes the templates and releases the images that no history has any more.
@@ -217,41 +208,40 @@ impl Duty for Custody {
     async fn pass(&mut self, services: &Arc<Services>) -> Wake {
         sleep(BATCH_TIME).await;
         release(services).await;
-        let (site, nodes) = (&services.site, services.site.nodes());
-        let (mut earlier, live) = (
-            std::mem::take(&mut self.due),
-            nodes.engines().map(|engine| engine.node).collect(),
-        );
+        let (mut earlier, nodes) = (std::mem::take(&mut self.due), services.site.nodes());
+        let live = nodes.engines().map(|engine| engine.node).collect();
         if std::mem::replace(&mut self.live, live) != self.live {
             earlier.clear();
         }
         for state in services.inventories.all_desired().values() {
             for revision in state.history() {
-                let is_current = state
-                    .current()
-                    .is_some_and(|current| current.image_id == revision.image_id);
+                let is_current = state.history()[0].image_id == revision.image_id;
                 let key = (revision.template.clone(), is_current);
                 let due = match earlier.remove(&key).filter(|time| *time > Instant::now()) {
                     Some(time) => time,
-                    None => {
-                        match keep_share(services, &state.service(), revision, is_current).await {
-                            Ok(()) => Instant::now() + RECHECK_INTERVAL,
-                            Err(error) => {
-                                tracing::debug!(%error, service = state.name, node = %site.local.name, "could not keep a revision");
-                                Instant::now()
-                                    + if error.is_not_found() {
-                                        RECHECK_INTERVAL
-                                    } else {
-                                        RETRY_INTERVAL
-                                    }
-                            }
-                        }
-                    }
+                    None => check(services, &state.service(), revision, is_current).await,
                 };
                 self.due.insert(key, due);
             }
         }
         Wake::AtMajorChange(Some(RETRY_INTERVAL))
+    }
+}
+
+/// Calls [`keep_share`], and returns the time of the next check.
+async fn check(
+    services: &Services,
+    service: &ServiceId,
+    revision: &StoredRevision,
+    is_current: bool,
+) -> Instant {
+    let result = keep_share(services, service, revision, is_current).await;
+    if let Err(error) = &result {
+        tracing::debug!(%error, %service, node = %services.site.local.name, "could not keep a revision");
+    }
+    match result.unless(Fault::NotFound) {
+        Ok(_) => Instant::now() + RECHECK_INTERVAL,
+        Err(_) => Instant::now() + RETRY_INTERVAL,
     }
 }
 

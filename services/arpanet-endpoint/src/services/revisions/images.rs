@@ -9,6 +9,7 @@ use crate::inventory::Owner;
 use crate::keepers;
 use crate::model::{AnyContainer, ContainerSummary, StoredRevision};
 use crate::services::Services;
+use crate::transport::Node;
 
 /// The start of the tag that an image gets for a rollback if it has lost its name. The id of the revision follows.
 pub(crate) const TAG_PREFIX: &str = "arpanet2-revision:";
@@ -22,6 +23,12 @@ pub(super) async fn keep(
     is_current: bool,
 ) -> Result<()> {
     let (catalog, engine) = (&services.images, &services.site.local);
+    let images = &services.holdings.images;
+    let known = images.lock().get(&revision.image_id).cloned();
+    // An engine deletes no image that a container has.
+    if known.is_some_and(|local_id| has_container(services, &local_id, None)) {
+        return Ok(());
+    }
     let local_id = match local::inspect(catalog, &revision.image_id).await {
         Err(error) if error.is_not_found() => {
             let image = find(services, revision).await?;
@@ -31,23 +38,22 @@ pub(super) async fn keep(
         }
         found => found?.local_id,
     };
-    services
-        .holdings
-        .images
+    images
         .lock()
         .insert(revision.image_id.clone(), local_id.clone());
     match is_current || has_container(services, &local_id, None) {
         true => Ok(()),
-        false => {
-            keepers::keep(
-                &services.inventories,
-                &Owner::of_revision(&revision.image_id),
-                Some(&local_id),
-                [],
-            )
-            .await
-        }
+        false => start_keeper(services, revision, &local_id).await,
     }
+}
+
+async fn start_keeper(
+    services: &Services,
+    revision: &StoredRevision,
+    local_id: &str,
+) -> Result<()> {
+    let owner = Owner::of_revision(&revision.image_id);
+    keepers::keep(&services.inventories, &owner, Some(local_id), []).await
 }
 
 /// Protects the image of a container that is about to be removed, because a prune often follows a deploy at once.
@@ -56,17 +62,9 @@ pub(super) async fn keep_replaced(services: &Services, known: &ContainerSummary)
     let desired = inventories.desired(&service);
     if let Some(revision) = desired.history().iter().find(|revision| revision.id == id)
         && image_keepers(&services.site, &service, revision).contains(&services.site.local.node)
-        && let Some(local_id) = inventories
-            .last_listed(&known.id)
-            .map(|listed| listed.image_id().to_owned())
-        && !has_container(services, &local_id, Some(&known.id))
-        && let Err(error) = keepers::keep(
-            inventories,
-            &Owner::of_revision(&revision.image_id),
-            Some(&local_id),
-            [],
-        )
-        .await
+        && let Some(listed) = inventories.last_listed(&known.id)
+        && !has_container(services, listed.image_id(), Some(&known.id))
+        && let Err(error) = start_keeper(services, revision, listed.image_id()).await
     {
         tracing::warn!(%error, %service, "could not protect the image of an earlier revision from a prune");
     }
@@ -108,29 +106,21 @@ pub(super) async fn release(services: &Services, revisions: &[&StoredRevision]) 
 
 /// Looks the image of a revision up by its id.
 async fn find(services: &Services, revision: &StoredRevision) -> Result<ClusterImage> {
-    let (image, nodes) = (
-        resolve(&services.images, &revision.image_id).await?,
-        services.site.nodes(),
-    );
-    let (name, mut down) = (
-        &revision.image,
-        nodes
-            .iter()
-            .filter(|node| node.info().is_some() && node.engine.is_none()),
-    );
-    image.ok_or_else(|| {
-        match down
-            .clone()
-            .find(|node| revision.image_nodes.contains(&node.address))
-            .or_else(|| down.next())
-        {
+    if let Some(image) = resolve(&services.images, &revision.image_id).await? {
+        return Ok(image);
+    }
+    let (name, nodes) = (&revision.image, services.site.nodes());
+    let is_down = |node: &&Node| node.info().is_some() && node.engine.is_none();
+    let down = nodes.iter().filter(is_down);
+    Err(
+        match down.min_by_key(|node| !revision.image_nodes.contains(&node.address)) {
             Some(node) => node.unreachable(&format!("the image {name} of this revision can be")),
             None => Error::not_found(format!(
                 "no node has the image {name} of this revision any more"
             ))
             .with_hint("build or pull that version, and deploy it"),
-        }
-    })
+        },
+    )
 }
 
 /// Returns the image of a revision under a name by which all nodes can get it: its own if that still means it, and else a new tag.
@@ -144,10 +134,8 @@ pub(crate) async fn provide(
     if let Some(image) = resolve(catalog, &revision.image).await?.filter(is_usable) {
         return Ok((revision.image.clone(), image));
     }
-    let (image, tag) = (
-        find(services, revision).await?,
-        format!("{TAG_PREFIX}{}", revision.id),
-    );
+    let image = find(services, revision).await?;
+    let tag = format!("{TAG_PREFIX}{}", revision.id);
     let tagging = catalog.tags.new_tagging(&revision.image_id);
     for copy in &image.copies {
         tagging

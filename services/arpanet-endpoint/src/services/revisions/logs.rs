@@ -11,8 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::docker::ContainerId;
 use crate::error::Result;
-use crate::model::split_temporary_of;
-use crate::model::{AnyContainer, ContainerSummary, DesiredStates, Place, ServiceId, stable_hash};
+use crate::model::{
+    AnyContainer, ContainerSummary, DesiredStates, Place, ServiceId, split_temporary_of,
+    stable_hash,
+};
 use crate::services::Services;
 use crate::transport::store::{self, Stored};
 use crate::transport::{Site, peer_requests};
@@ -67,16 +69,11 @@ pub(super) async fn save(
     }
     let replica = split_temporary_of(&known.name, known.labels())
         .map_or(known.replica().as_str(), |(_, replica)| replica);
-    let id = prefix(
-        &service.to_string(),
-        if is_failed { FAILED } else { &revision },
-    ) + &hash(replica);
+    let version = if is_failed { FAILED } else { &revision };
+    let id = prefix(&service.to_string(), version) + &hash(replica);
     let site = &services.site;
-    if let Ok(lines) = site
-        .local
-        .within(READ_TIMEOUT, read_end(site, &known.id, replica))
-        .await
-    {
+    let reading = read_end(site, &known.id, replica);
+    if let Ok(lines) = site.local.within(READ_TIMEOUT, reading).await {
         let log = PastLog {
             replica: replica.to_owned(),
             revision,
@@ -90,18 +87,12 @@ pub(super) async fn save(
 
 async fn read_end(site: &Site, id: &ContainerId, replica: &str) -> Result<Vec<LogLine>> {
     let (mut lines, mut bytes) = (VecDeque::new(), 0);
-    let mut output = site
-        .local
-        .logs(id, &LogOptions::all().tail(PastVersion::MAX_LOG_LINES))
-        .await?;
+    let options = LogOptions::all().tail(PastVersion::MAX_LOG_LINES);
+    let (node, mut output) = (site.local.node, site.local.logs(id, &options).await?);
     while let Some(entry) = output.next().await? {
         bytes += entry.text.len();
-        lines.push_back(LogLine::new(
-            replica.to_owned(),
-            site.local.node,
-            entry.stream,
-            entry.text,
-        ));
+        let line = LogLine::new(replica.to_owned(), node, entry.stream, entry.text);
+        lines.push_back(line);
         while bytes > PastVersion::MAX_LOG_BYTES
             && let Some(first) = lines.pop_front()
         {
@@ -117,11 +108,8 @@ pub(crate) async fn read(
     ReadPastLogs { service, revision }: ReadPastLogs,
 ) -> Vec<PastLog> {
     let (start, mut logs) = (prefix(&service, &revision), Vec::new());
-    for id in store::list(site, Stored::Log, None)
-        .await
-        .iter()
-        .filter(|id| id.starts_with(&start))
-    {
+    let ids = store::list(site, Stored::Log, None).await;
+    for id in ids.iter().filter(|id| id.starts_with(&start)) {
         logs.extend(store::read(site, Stored::Log, id).await.ok().flatten());
     }
     logs
@@ -132,18 +120,11 @@ pub(crate) async fn sweep(site: &Site, states: &DesiredStates) {
     let old = BTreeSet::from_iter(store::list(site, Stored::Log, Some(ORPHAN_TIME)).await);
     let (mut kept, mut orphans) = (BTreeSet::new(), BTreeSet::new());
     for (name, state) in states {
-        kept.extend(
-            state
-                .history()
-                .iter()
-                .map(|revision| prefix(name, &revision.id)),
-        );
-        if state.exists() {
-            &mut kept
-        } else {
-            &mut orphans
-        }
-        .insert(prefix(name, FAILED));
+        kept.extend(state.history().iter().map(|own| prefix(name, &own.id)));
+        match state.exists() {
+            true => kept.insert(prefix(name, FAILED)),
+            false => orphans.insert(prefix(name, FAILED)),
+        };
     }
     let is_needed = |id: &str| {
         let start = id.get(..PREFIX_DIGITS).unwrap_or_default();

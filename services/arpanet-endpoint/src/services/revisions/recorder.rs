@@ -45,10 +45,8 @@ fn find_unrecorded<'a>(
     nodes: &'a Nodes,
     service: &ServiceId,
 ) -> Option<Unrecorded<'a>> {
-    Unrecorded::find(
-        &services.inventories.desired(service),
-        &services.inventories.replicas_of(nodes, service),
-    )
+    let containers = services.inventories.replicas_of(nodes, service);
+    Unrecorded::find(&services.inventories.desired(service), &containers)
 }
 
 /// Makes sure that the history has the revision that runs, before a command replaces it. A failure only leaves a gap in the history.
@@ -66,21 +64,8 @@ pub(crate) async fn record(services: &Services, service: &ServiceId) -> Result<(
     };
     let mut revision = None;
     if let Some(source) = unrecorded.source {
-        let hosts = inventories
-            .replicas_of(&nodes, service)
-            .into_iter()
-            .filter_map(|known| nodes.container(&known.id));
-        let image_nodes = custody::first_image_nodes(hosts.map(|(node, _)| node.address));
         match capture(services, service, source).await {
-            Ok(captured) => {
-                revision = Some((
-                    source,
-                    StoredRevision {
-                        image_nodes,
-                        ..captured
-                    },
-                ))
-            }
+            Ok(captured) => revision = Some((source, captured)),
             // The uploads exceed their limit. The service then has replicas, and no revision to return to.
             Err(error) if error.is_conflict() && !unrecorded.adopted.is_empty() => {}
             Err(error) => return Err(error),
@@ -94,18 +79,13 @@ pub(crate) async fn record(services: &Services, service: &ServiceId) -> Result<(
             return;
         };
         for known in &current.adopted {
-            desired.adopt(
-                *known,
-                if known.is_stopped_by_command() {
-                    RunState::Stopped(0)
-                } else {
-                    RunState::Running
-                },
-            );
+            match known.is_stopped_by_command() {
+                true => desired.adopt(*known, RunState::Stopped(0)),
+                false => desired.adopt(*known, RunState::Running),
+            }
         }
-        if let Some((source, revision)) = revision
-            .clone()
-            .filter(|(source, _)| current.source.is_some_and(|own| own.id == source.id))
+        if let Some((source, revision)) = revision.clone()
+            && current.source.is_some_and(|own| own.id == source.id)
         {
             let pattern = name_pattern(source.replica(), source.number());
             desired.assign_manager(source.labels().is_applied(), &pattern);
@@ -127,25 +107,22 @@ async fn capture(
     service: &ServiceId,
     source: &ContainerSummary,
 ) -> Result<StoredRevision> {
-    let (site, inspected) = (
-        &services.site,
-        services.site.local.inspect(&source.id).await?,
-    );
+    let (site, nodes) = (&services.site, services.site.nodes());
+    let replicas = services.inventories.replicas_of(&nodes, service);
+    let hosts = replicas.iter().filter_map(|own| nodes.container(&own.id));
+    let image_nodes = custody::first_image_nodes(hosts.map(|(node, _)| node.address));
+    let inspected = site.local.inspect(&source.id).await?;
     let template = Template::of_container(site, &inspected).await?;
     custody::store_template(site, service, &template).await?;
     let (image, local) = (template.settings.image().to_owned(), site.local.node);
     let copies = inspected.labels().decode::<CopiedFiles>(labels::FILES);
+    let tags = services.images.tags.snapshot();
     Ok(StoredRevision {
         id: source.revision(),
         number: 0,
         template: store::digest(&json!(template)),
         generation: source.placed_at(),
-        image_id: services
-            .images
-            .tags
-            .snapshot()
-            .identity(&normalize(&image), inspected.image_id())
-            .id,
+        image_id: tags.identity(&normalize(&image), inspected.image_id()).id,
         image,
         deployed_at: source.created.try_into().unwrap_or_default(),
         node: Caller::of(source.labels()).map_or(local, |caller| caller.node),
@@ -153,7 +130,7 @@ async fn capture(
         creator: template
             .needs_entry_node()
             .then(|| copies.map_or(local, |files| files.source)),
-        image_nodes: Vec::new(),
+        image_nodes,
     })
 }
 
@@ -179,19 +156,14 @@ pub(crate) struct Recorder;
 impl Duty for Recorder {
     async fn pass(&mut self, services: &Arc<Services>) -> Wake {
         sleep(POLL_INTERVAL).await;
-        let (inventories, inventory, mut pause) = (
-            &services.inventories,
-            services.site.inventory(),
-            None::<Duration>,
-        );
-        for containers in by_service(inventory.containers.values())
-            .values()
-            .filter(|_| inventories.has_desired_states())
-        {
-            let (service, desired) = (
-                containers[0].unit(),
-                inventories.desired(&containers[0].unit()),
-            );
+        let (inventories, inventory) = (&services.inventories, services.site.inventory());
+        if !inventories.has_desired_states() {
+            return Wake::AtMajorChange(None);
+        }
+        let mut pause = None;
+        for containers in by_service(inventory.containers.values()).values() {
+            let service = containers[0].unit();
+            let desired = inventories.desired(&service);
             for known in containers {
                 if let Some(state) = own_run_state(&desired, known) {
                     inventories.note_run_state(*known, state).await;
@@ -218,11 +190,8 @@ async fn record_if_due(services: &Services, service: &ServiceId) -> Result<bool>
     let (site, nodes) = (&services.site, services.site.nodes());
     let Some(unrecorded) = find_unrecorded(services, &nodes, service) else {
         // The replicas on other nodes can still get the same revision.
-        return Ok(services
-            .inventories
-            .replicas_of(&nodes, service)
-            .iter()
-            .any(|known| known.place() != Place::Current));
+        let replicas = services.inventories.replicas_of(&nodes, service);
+        return Ok(replicas.iter().any(|known| known.place() != Place::Current));
     };
     let Some(latest) = unrecorded
         .latest()

@@ -5,7 +5,7 @@ use arpanet_core::label;
 use serde::{Deserialize, Serialize};
 
 use crate::docker::{
-    ApiVersion, Container, ContainerName, ContainerNameBuf, Json, Settings, labels,
+    ApiVersion, Container, ContainerName, ContainerNameBuf, Json, Mount, Settings, labels,
 };
 use crate::error::Result;
 use crate::files::uploads::{self, Upload};
@@ -33,32 +33,23 @@ impl Template {
     /// Reads the template of an inspected container of this node.
     pub(super) async fn of_container(site: &Site, inspected: &Container) -> Result<Self> {
         let request = builder::stored_request(site, inspected).await;
-        let (mut settings, original) = (
-            recipe::requested_settings(inspected, request.as_ref()),
-            OriginalRequest::of(inspected.labels()),
-        );
+        let mut settings = recipe::requested_settings(inspected, request.as_ref());
+        let original = OriginalRequest::of(inspected.labels());
         settings.replace_sources(|mount| original.source(&mount.target).cloned());
         if let Some(name) = &original.image {
             settings.set_image(name);
         }
         if !original.ports.is_null() {
-            *settings
-                .json
-                .field_mut("HostConfig")
-                .field_mut("PortBindings") = original.ports;
+            let host_config = settings.json.field_mut("HostConfig");
+            *host_config.field_mut("PortBindings") = original.ports;
         }
-        for mount in settings
-            .mounts()
-            .iter()
-            .filter(|mount| mount.is_anonymous() && !mount.source.is_empty())
-        {
-            settings.renew_volume(&mount.source);
+        for mount in settings.mounts() {
+            if mount.is_anonymous() && !mount.source.is_empty() {
+                settings.renew_volume(&mount.source);
+            }
         }
-        let mut ids = inspected
-            .labels()
-            .get(labels::FORMER_IDS)
-            .split(',')
-            .chain([inspected.id().as_str()]);
+        let former_ids = inspected.labels().get(labels::FORMER_IDS).split(',');
+        let mut ids = former_ids.chain([inspected.id().as_str()]);
         if ids.any(|id| id.get(..12) == Some(settings.host_name())) {
             settings.set_host_name("");
         }
@@ -94,14 +85,9 @@ impl Template {
 
     /// Whether it means files or programs of its client's host. A writable path is found without that host.
     pub(crate) fn needs_entry_node(&self) -> bool {
-        let reads_path = self
-            .settings
-            .mounts()
-            .iter()
-            .any(|mount| mount.is_host_path() && !mount.is_writable);
-        reads_path
-            || Dependencies::of(&self.settings)
-                .feature_with(Pull::NeedsEntry)
-                .is_some()
+        let is_read = |mount: &Mount| mount.is_host_path() && !mount.is_writable;
+        let dependencies = Dependencies::of(&self.settings);
+        self.settings.mounts().iter().any(is_read)
+            || dependencies.feature_with(Pull::NeedsEntry).is_some()
     }
 }

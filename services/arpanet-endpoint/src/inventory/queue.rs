@@ -63,6 +63,10 @@ impl Queue {
                 "kill" => {}
                 "create" | "rename" => {
                     let name = ContainerName::new(attributes["name"].text()).to_owned();
+                    // The inventory must only have the last name.
+                    changes
+                        .effects
+                        .retain(|(own, effect)| own != id || !matches!(effect, Effect::Name(_)));
                     changes.effects.push((id.to_owned(), Effect::Name(name)));
                 }
                 "stop" | "die" if !has_exited => {

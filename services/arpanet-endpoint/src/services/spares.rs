@@ -35,8 +35,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// # Errors
 /// [`Fault::NotFound`] if the container or its image is missing, and those of the engine and the disk.
 pub(crate) async fn keep(inventories: &Inventories, id: &ContainerId) -> Result<()> {
-    let (site, engine) = (&inventories.site, &inventories.site.local);
-    let container = engine.inspect(id).await?;
+    keep_inspected(inventories, inventories.site.local.inspect(id).await?).await
+}
+
+/// Same as [`keep`], for a caller that has inspected the container.
+pub(super) async fn keep_inspected(inventories: &Inventories, container: Container) -> Result<()> {
+    let (site, engine, id) = (&inventories.site, &inventories.site.local, container.id());
     if !container.is_placed() {
         return Ok(());
     }
@@ -286,12 +290,17 @@ impl Duty for Spares {
     }
 
     async fn pass(&mut self, services: &Arc<Services>) -> Wake {
-        let inventories = &services.inventories;
+        let (site, inventories) = (&services.site, &services.inventories);
+        let is_locked = |key: &ContainerKey| site.mutex(LocalLock::Spare(key)).try_lock().is_err();
+        let mut awaits_retirement = false;
         for known in services.site.inventory().containers.values() {
-            if known.place().suffix().is_some()
+            let lacks_spare = known.is_placed()
                 && !inventories.claims.has_spare(known.key())
-                && inventories.lists(&known.id)
-            {
+                && inventories.lists(&known.id);
+            if known.place() == Place::Old && known.is_running {
+                // Its retirement protects it, and can need the keeper of its successor.
+                awaits_retirement |= lacks_spare || is_locked(known.key());
+            } else if lacks_spare && known.place().suffix().is_some() {
                 let _ = keep(inventories, &known.id).await;
             }
         }
@@ -302,7 +311,11 @@ impl Duty for Spares {
             let since = earlier.remove(&key).unwrap_or_else(Instant::now);
             let can_end = match summary(&services.site, &key).map(|known| known.place()) {
                 // Its protection is still being set up.
-                None if (services.site.mutex(LocalLock::Spare(&key)).try_lock()).is_err() => {
+                None if is_locked(&key) => {
+                    pause = RETRY_INTERVAL;
+                    false
+                }
+                Some(Place::Current) if awaits_retirement => {
                     pause = RETRY_INTERVAL;
                     false
                 }

@@ -16,7 +16,8 @@ use crate::docker::{
 };
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, Place};
+use crate::model::{AnyContainer, ContainerSummary, Place};
+use crate::services::spares;
 use crate::transport::{
     CALL_TIMEOUT, LocalLock, Nodes, RETRY_INTERVAL, Site, peer_requests, traffic,
 };
@@ -39,11 +40,17 @@ peer_requests! {
 }
 
 /// Handles [`Retire`].
-pub(crate) async fn retire(inventories: &Inventories, id: &ContainerId) -> Result<()> {
-    let _lock = inventories
-        .site
-        .lock_locally(LocalLock::Retirement(id))
-        .await;
+pub(crate) async fn retire(inventories: &Arc<Inventories>, id: &ContainerId) -> Result<()> {
+    let site = &inventories.site;
+    let mutex = site.mutex(LocalLock::Retirement(id));
+    let is_under_way = mutex.try_lock().is_err();
+    let _lock = mutex.lock().await;
+    // A retirement ends when the inventory has the stop.
+    let has_stopped =
+        |known: &ContainerSummary| !known.is_running && inventories.claims.has_spare(known.key());
+    if is_under_way && site.inventory().containers.get(id).is_some_and(has_stopped) {
+        return Ok(());
+    }
     drain_and_stop(inventories, id).await
 }
 
@@ -56,11 +63,16 @@ pub(super) fn begin(inventories: &Arc<Inventories>, id: &ContainerId) {
     }
 }
 
-async fn drain_and_stop(inventories: &Inventories, id: &ContainerId) -> Result<()> {
+async fn drain_and_stop(inventories: &Arc<Inventories>, id: &ContainerId) -> Result<()> {
     let site = &*inventories.site;
     let container = site.local.inspect(id).await?;
-    if !container.is_running() && inventories.claims.has_spare(container.key()) {
+    let has_spare = inventories.claims.has_spare(container.key());
+    if has_spare && !container.is_running() {
         return Ok(());
+    } else if !has_spare && container.is_running() && container.place() == Place::Old {
+        // A rollback needs it again. Its keeper starts while its last requests end.
+        let (shared, container) = (Arc::clone(inventories), container.clone());
+        site.spawn(async move { spares::keep_inspected(&shared, container).await });
     }
     let grace = container.settings().stop_timeout().unwrap_or(DEFAULT_GRACE);
     if container.status() == Status::Running && container.place() == Place::Old {
@@ -84,7 +96,6 @@ async fn drain_and_stop(inventories: &Inventories, id: &ContainerId) -> Result<(
         _ => site.local.inspect(id).await?.place(),
     };
     if place.is_retired() {
-        // A rollback needs it again.
         if !inventories.claims.has_spare(container.key()) {
             let _ = site.local.keep(id).await;
         }

@@ -246,7 +246,8 @@ impl Inventories {
     pub(super) async fn adopt_lost(self: Arc<Self>, earlier: Vec<DesiredState>) {
         let is_lost = |copy: &&DesiredState| {
             let state = self.merge_desired(&self.own(), &copy.service());
-            !state.includes(copy) && (copy.exists() || state.exists())
+            // A restored node can publish the state that a tombstone cancels only after it has lost that tombstone.
+            !state.includes(copy) && (copy.exists() || state.exists() || !self.has_expired(copy))
         };
         let lost = Vec::from_iter(earlier.iter().filter(is_lost));
         if !lost.is_empty() {
@@ -255,6 +256,13 @@ impl Inventories {
             };
             log_failure(self.change(adopt).await);
         }
+    }
+
+    /// Whether the cluster has so many later tombstones that a node can have dropped this one on purpose.
+    fn has_expired(&self, tombstone: &DesiredState) -> bool {
+        let is_later =
+            |other: &DesiredState| !other.exists() && other.versions >= tombstone.versions;
+        self.all_desired().into_values().filter(is_later).count() >= MAX_TOMBSTONES
     }
 
     /// Returns the copies that this node should publish, given those that it does.

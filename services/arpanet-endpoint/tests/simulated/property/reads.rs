@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use arpanet_core::replacement::Suffix;
 use arpanet_endpoint::Access;
-use arpanet_testkit::engine::filters;
+use arpanet_testkit::engine::{Container, filters};
 use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -87,15 +87,11 @@ async fn read_for_ever(docker: Docker, is_compose: bool, mut random: StdRng) -> 
     }
 }
 
-/// Describes all containers, without the random digits in their names.
-pub(super) fn containers(cluster: &SimulatedCluster) -> Vec<String> {
-    let mut lines = Vec::from_iter(all(cluster).iter().map(|own| {
-        let (replica, suffix) = Suffix::split(&own.name);
-        format!(
-            "{replica} {suffix:?} {} {}",
-            text(own, "version"),
-            own.state
-        )
+/// Describes containers, without the random digits in their names.
+pub(super) fn describe(containers: &[Container]) -> Vec<String> {
+    let mut lines = Vec::from_iter(containers.iter().map(|own| {
+        let ((replica, suffix), version) = (Suffix::split(&own.name), text(own, "version"));
+        format!("{replica} {suffix:?} {version} {}", own.state)
     }));
     lines.sort();
     lines
@@ -129,7 +125,7 @@ async fn deploy_twice(seed: u64, has_readers: bool) -> Vec<(bool, Vec<String>)> 
                 false => up.await,
             };
             wait(20).await;
-            results.push((has_succeeded, containers(cluster)));
+            results.push((has_succeeded, describe(&all(cluster))));
         }
         results
     };

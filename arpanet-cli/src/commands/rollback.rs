@@ -88,12 +88,8 @@ fn check_arguments(args: &RollbackArgs) -> Result<()> {
         let hint = "run one command for each service, because each has its own numbers";
         return Err(usage_error("--to needs exactly one service", hint));
     }
-    match args
-        .services
-        .iter()
-        .duplicates_by(|it| it.to_lowercase())
-        .next()
-    {
+    let services = args.services.iter();
+    match services.duplicates_by(|name| name.to_lowercase()).next() {
         Some(service) => Err(usage_error(
             format!("{service} is listed twice"),
             "list it once; to go back further, use --to NUMBER",
@@ -133,9 +129,9 @@ async fn plan<'a>(
 /// Whether an `up` has not finished the deploy of a service. The service can then return to its only revision.
 async fn is_interrupted(client: &NodeClient, name: &str) -> Result<bool> {
     let all = applications::fetch(client).await?.services;
-    let mut named = all.iter().filter(|it| applications::is_named(it, name));
+    let mut named = all.iter().filter(|own| applications::is_named(own, name));
     Ok(named.any(|service| {
-        let mut causes = service.containers.iter().map(|it| it.cause);
+        let mut causes = service.containers.iter().map(|container| container.cause);
         service.deploy.is_some() || causes.contains(&Some(Cause::Interrupted))
     }))
 }
@@ -143,7 +139,7 @@ async fn is_interrupted(client: &NodeClient, name: &str) -> Result<bool> {
 impl PlannedRollback<'_> {
     fn target(&self) -> Option<&Revision> {
         match self.request.to {
-            Some(number) => self.history.iter().find(|it| it.number == number),
+            Some(number) => self.history.iter().find(|own| own.number == number),
             None => self.history.get(1),
         }
     }
@@ -174,14 +170,19 @@ impl PlannedRollback<'_> {
 
     /// Rolls the service back, and prints the progress and the warnings.
     async fn run(&mut self, deployments: &dyn Deployments) -> Result<RollbackReport> {
-        let mut result = self.follow(deployments).await;
-        // The agent also knows data that the history does not show.
-        let hint = result.as_ref().err().and_then(Error::hint);
-        if hint.is_some_and(|hint| hint.contains("confirm_data")) {
-            self.confirm()?;
-            result = self.follow(deployments).await;
+        let service = self.service;
+        let mut operation = match deployments.rollback(service, &self.request).await {
+            // The agent also knows data that the history does not show.
+            Err(error) if error.kind() == ErrorKind::Conflict && !self.request.confirm_data => {
+                self.confirm()?;
+                deployments.rollback(service, &self.request).await?
+            }
+            operation => operation?,
+        };
+        while let Some(event) = operation.next().await {
+            print_message(printable(&event.to_string()));
         }
-        let (service, applied) = (self.service, result?);
+        let applied = operation.finished().await?;
         for warning in &applied.warnings {
             print_message(format!("warning: {}", printable(warning)));
         }
@@ -195,21 +196,13 @@ impl PlannedRollback<'_> {
         Ok(RollbackReport { revision, applied })
     }
 
-    async fn follow(&self, deployments: &dyn Deployments) -> Result<Applied> {
-        let mut operation = deployments.rollback(self.service, &self.request).await?;
-        while let Some(event) = operation.next().await {
-            print_message(printable(&event.to_string()));
-        }
-        operation.finished().await
-    }
-
     /// Formats the result. A revision that is deployed again has a new number.
     fn describe(&self, current: &Revision) -> String {
-        let is_new = self.history.iter().all(|it| it.number != current.number);
+        let is_new = self.history.iter().all(|own| own.number != current.number);
         let former = self
             .target()
-            .filter(|it| is_new && it.image_id == current.image_id);
-        let former = former.map(|it| format!(", which was revision {}", it.number));
+            .filter(|target| is_new && target.image_id == current.image_id);
+        let former = former.map(|target| format!(", which was revision {}", target.number));
         printable(&format!(
             "{} now runs revision {}{}: image {} ({})",
             self.service,

@@ -17,14 +17,15 @@ use crate::{DRAINED_REASON, ListedInstance, ListedService};
 pub(super) fn of_duplicates(state: &ClusterState) -> Vec<Problem> {
     let duplicates = state.applications.duplicates.iter();
     duplicates
-        .filter_map(|it| of_duplicate(state, it))
+        .filter_map(|duplicate| of_duplicate(state, duplicate))
         .collect()
 }
 
 /// The hints name no node, because only the operator knows which copy is needed.
 fn of_duplicate(state: &ClusterState, duplicate: &Duplicate) -> Option<Problem> {
     let (first, name) = duplicate.copies.first()?;
-    let places = duplicate.copies.iter().map(|it| state.node_name(it.0));
+    let copies = duplicate.copies.iter();
+    let places = copies.map(|(node, _)| state.node_name(*node));
     let (places, first) = (abbreviate(places, " and "), state.node_name(*first));
     let exists = |noun: &str| format!("{noun} {name} exists with different data on {places}");
     let remove = format!("`arpanet2 docker NODE rm -f {name}`");
@@ -84,14 +85,17 @@ pub(super) fn of_stuck_removals(state: &ClusterState) -> Vec<Problem> {
 pub(super) fn of_services(state: &ClusterState) -> Vec<Problem> {
     let listed = state.details.status.services.iter();
     let mut problems = Vec::from_iter(listed.flat_map(|service| of_instances(state, service)));
+    let is_service = |subject: &Subject| subject.kind == "service";
     let of_services = problems
         .iter()
-        .filter(|it| it.subjects.first().is_some_and(|it| it.kind == "service"));
-    let reported = BTreeSet::from_iter(of_services.flat_map(|it| it.subjects.clone()));
+        .filter(|problem| problem.subjects.first().is_some_and(is_service));
+    let reported = BTreeSet::from_iter(of_services.flat_map(|problem| problem.subjects.clone()));
     for service in &state.applications.services {
-        let failed = Vec::from_iter(service.containers.iter().filter(|it| it.state.is_failure()));
-        let is_new = |it: &&ServiceContainer| {
-            service.project.is_some() || !reported.contains(&Subject::container(it.node, &it.name))
+        let containers = service.containers.iter();
+        let failed = Vec::from_iter(containers.filter(|container| container.state.is_failure()));
+        let is_new = |container: &&ServiceContainer| {
+            service.project.is_some()
+                || !reported.contains(&Subject::container(container.node, &container.name))
         };
         if failed.iter().any(is_new) {
             problems.push(of_application(state, service, &failed));
@@ -105,19 +109,21 @@ pub(super) fn of_services(state: &ClusterState) -> Vec<Problem> {
 
 /// Whether a run of Compose has ended before it has started a container of the service.
 fn is_interrupted(service: &ApplicationService) -> bool {
-    let mut causes = service.containers.iter().map(|it| it.cause);
+    let mut causes = service.containers.iter().map(|container| container.cause);
     !service.is_applied
         && service.project.is_some()
-        && causes.any(|it| it == Some(Cause::Interrupted))
+        && causes.any(|cause| cause == Some(Cause::Interrupted))
 }
 
 fn of_outdated(state: &ClusterState, service: &ApplicationService) -> Option<Problem> {
     let outdated = service
         .containers
         .iter()
-        .filter(|it| it.cause == Some(Cause::Outdated));
-    let names =
-        Vec::from_iter(outdated.map(|it| format!("{} on {}", it.name, state.node_name(it.node))));
+        .filter(|container| container.cause == Some(Cause::Outdated));
+    let names = Vec::from_iter(
+        outdated
+            .map(|container| format!("{} on {}", container.name, state.node_name(container.node))),
+    );
     if names.is_empty() {
         return None;
     }
@@ -148,14 +154,19 @@ fn of_overruled(state: &ClusterState, service: &ApplicationService) -> Option<Pr
 }
 
 fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Problem> {
-    let deploy = service.deploy.filter(|it| it.state == DeployState::Stuck)?;
+    let deploy = service
+        .deploy
+        .filter(|deploy| deploy.state == DeployState::Stuck)?;
     let (name, replaced, total) = (&service.name, deploy.replaced, deploy.total);
-    let causes = service.containers.iter().filter_map(|it| {
-        let reason = it.reason.as_ref().filter(|_| !it.state.is_expected())?;
+    let causes = service.containers.iter().filter_map(|container| {
+        let reason = container
+            .reason
+            .as_ref()
+            .filter(|_| !container.state.is_expected())?;
         Some(format!(
             "{} on {} {reason}",
-            it.name,
-            state.node_name(it.node)
+            container.name,
+            state.node_name(container.node)
         ))
     });
     let (message, hint) = match deploy.kind {
@@ -176,13 +187,13 @@ fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Probl
         kind => {
             let is_alive = |node| {
                 (state.details.status.nodes.iter())
-                    .any(|it| it.address == node && it.state != MemberState::Down)
+                    .any(|member| member.address == node && member.state != MemberState::Down)
             };
             let mut earlier = service
                 .containers
                 .iter()
-                .filter(|it| it.state != ServingState::Standby);
-            let hint = match earlier.all(|it| is_alive(it.node)) {
+                .filter(|container| container.state != ServingState::Standby);
+            let hint = match earlier.all(|container| is_alive(container.node)) {
                 true => "bring its new node back; `arpanet2 forget` of that node undoes the move",
                 false => {
                     "bring its earlier node back; `arpanet2 forget` of that node gives up its data"
@@ -199,9 +210,9 @@ fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Probl
     } else {
         Warning
     };
-    let causes = Some(abbreviate(causes, "; ")).filter(|it| !it.is_empty());
+    let causes = Some(abbreviate(causes, "; ")).filter(|text| !text.is_empty());
     let problem = Problem::new(ProblemKind::DeployStuck, level, message, hint)
-        .detail(causes.map(|it| format!("{it}.")));
+        .detail(causes.map(|text| format!("{text}.")));
     Some(problem.about([Subject::new("service", name)]))
 }
 
@@ -216,7 +227,7 @@ fn of_application(
         expected,
         ..
     } = service;
-    let has = |wanted| failed.iter().any(|it| it.state == wanted);
+    let has = |wanted| failed.iter().any(|container| container.state == wanted);
     let (kind, level) = match running {
         0 => (ProblemKind::ServicesUnavailable, Failure),
         _ if has(ServingState::Failing) => (ProblemKind::ChecksFailing, Warning),
@@ -226,14 +237,18 @@ fn of_application(
         0 => format!("service {name} is down"),
         _ => format!("service {name} runs {running} of {expected} containers"),
     };
-    let causes = failed.iter().map(|it| {
-        let reason = it
+    let causes = failed.iter().map(|container| {
+        let reason = container
             .reason
             .clone()
-            .unwrap_or_else(|| format!("is {}", it.state));
-        match it.cause {
-            Some(Cause::Missing) => format!("{} {reason}", it.name),
-            _ => format!("{} on {} {reason}", it.name, state.node_name(it.node)),
+            .unwrap_or_else(|| format!("is {}", container.state));
+        match container.cause {
+            Some(Cause::Missing) => format!("{} {reason}", container.name),
+            _ => format!(
+                "{} on {} {reason}",
+                container.name,
+                state.node_name(container.node)
+            ),
         }
     });
     let (mut hints, deploy) = (
@@ -244,7 +259,10 @@ fn of_application(
             "docker compose up"
         },
     );
-    if let Some(first) = failed.iter().find(|it| it.state != ServingState::Lost) {
+    if let Some(first) = failed
+        .iter()
+        .find(|container| container.state != ServingState::Lost)
+    {
         let (docker, name) = ("docker --context arpanet2", &first.name);
         hints.push(match first.cause {
             Some(Cause::Paused) => format!("resume it with `{docker} unpause {name}`"),
@@ -257,8 +275,9 @@ fn of_application(
             _ => format!("`{docker} logs {name}` and `inspect` show the cause; correct it and start the container, or stop it"),
         });
     }
-    if let Some(ServiceContainer { name, .. }) =
-        failed.iter().find(|it| it.cause == Some(Cause::Missing))
+    if let Some(ServiceContainer { name, .. }) = failed
+        .iter()
+        .find(|container| container.cause == Some(Cause::Missing))
     {
         let creation = match service.is_applied {
             true => {
@@ -270,12 +289,12 @@ fn of_application(
             "{creation}; `docker --context arpanet2 rm {name}` gives it up"
         ));
     }
-    let lost = failed
-        .iter()
-        .filter(|it| it.state == ServingState::Lost && it.cause != Some(Cause::Missing));
+    let lost = failed.iter().filter(|container| {
+        container.state == ServingState::Lost && container.cause != Some(Cause::Missing)
+    });
     let (vanished, unreachable): (Vec<&ServiceContainer>, Vec<_>) = lost
         .copied()
-        .partition(|it| matches!(it.cause, Some(Cause::Vanished | Cause::GivenUp)));
+        .partition(|container| matches!(container.cause, Some(Cause::Vanished | Cause::GivenUp)));
     if let Some(ServiceContainer { name, .. }) = vanished.first() {
         let creation = match service.project {
             Some(_) if service.is_applied => "apply the service again, stop the container",
@@ -289,7 +308,7 @@ fn of_application(
     }
     if unreachable
         .iter()
-        .any(|it| it.cause != Some(Cause::AwaitsFailover))
+        .any(|container| container.cause != Some(Cause::AwaitsFailover))
     {
         hints.push(format!(
             "bring the node and its engine back; `{deploy}` replaces only containers without data"
@@ -299,8 +318,10 @@ fn of_application(
             "bring the node back, or wait; `arpanet2 failover` shows the grace period, which counts five times after a shutdown, or a restart of the deputy".to_owned(),
         );
     }
-    let existing = failed.iter().filter(|it| it.cause != Some(Cause::Missing));
-    let containers = existing.map(|it| Subject::container(it.node, &it.name));
+    let existing = failed
+        .iter()
+        .filter(|container| container.cause != Some(Cause::Missing));
+    let containers = existing.map(|container| Subject::container(container.node, &container.name));
     let problem = Problem::new(kind, level, message, hints.join("; "))
         .detail(format!("{}.", abbreviate(causes, "; ")));
     problem
@@ -326,13 +347,13 @@ fn of_instances(state: &ClusterState, service: &ListedService) -> Vec<Problem> {
     let (name, instances) = (&service.name, &service.instances);
     let is_available = instances
         .iter()
-        .any(|it| matches!(it.health, Health::Passing | Health::Starting));
+        .any(|instance| matches!(instance.health, Health::Passing | Health::Starting));
     let kind = if is_available {
         ProblemKind::ChecksFailing
     } else {
         ProblemKind::ServicesUnavailable
     };
-    let failing = Vec::from_iter(instances.iter().filter(|it| is_failing(it)));
+    let failing = Vec::from_iter(instances.iter().filter(|instance| is_failing(instance)));
     let subject = Subject::new("service", name);
     if !failing.is_empty() && failing.iter().copied().all(is_engine) {
         let has_no_other_problem = |instance: &&&ListedInstance| {
@@ -395,7 +416,7 @@ fn of_instances(state: &ClusterState, service: &ListedService) -> Vec<Problem> {
 pub(super) fn of_ingress(state: &ClusterState) -> Option<Problem> {
     let is_served = |port: &IngressStatus| {
         let mut states = port.instances.iter().map(|instance| instance.state);
-        states.any(|it| matches!(it, InstanceState::Passing | InstanceState::Starting))
+        states.any(|state| matches!(state, InstanceState::Passing | InstanceState::Starting))
     };
     // A published port has the problems of its service.
     let ports = state

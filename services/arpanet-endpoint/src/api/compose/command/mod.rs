@@ -9,27 +9,25 @@
 
 mod journal;
 pub(in crate::api) mod recovery;
+mod registry;
 pub(in crate::api) mod starts;
 mod undo;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::journal::{Created, Journal, Part, Stopped};
+pub(crate) use self::registry::Commands;
 use super::Client;
-use super::runs::Runs;
 use crate::decisions::overlap::requested_order;
-use crate::docker::{Container, ContainerName, Labels, Status, labels};
+use crate::docker::{Container, ContainerName, Status, labels};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
-use crate::model::Caller;
-use crate::model::{AnyContainer, Capability, Generation, Order, Place};
+use crate::model::{AnyContainer, Caller, Capability, Generation, Order, Place};
 use crate::services::aside::SetAside;
 use crate::services::creation;
 use crate::transport::{Engine, Filters};
@@ -332,276 +330,5 @@ impl Step {
                 let _ = engine.start(&id).await;
             }
         }
-    }
-}
-
-/// The commands of this node's clients, by their projects.
-#[derive(Debug)]
-pub(crate) struct Commands {
-    inventories: Arc<Inventories>,
-    by_project: Mutex<BTreeMap<String, Arc<Command>>>,
-    beginning: Mutex<()>,
-    pub(in crate::api) runs: Arc<Runs>,
-}
-
-impl Commands {
-    pub(in crate::api) fn new(inventories: Arc<Inventories>) -> Self {
-        Self {
-            inventories,
-            by_project: Mutex::default(),
-            beginning: Mutex::default(),
-            runs: Arc::default(),
-        }
-    }
-
-    fn all(&self) -> BTreeMap<String, Arc<Command>> {
-        let mut all = self.by_project.lock();
-        all.retain(|_, command| !command.journal.lock().is_over);
-        all.clone()
-    }
-
-    /// Returns the command to which a request for a container with these labels belongs. Only its own client belongs to one that has failed.
-    fn find(&self, all_labels: Labels<'_>, client: Client) -> Option<Arc<Command>> {
-        let command = self.all().remove(all_labels.get(labels::PROJECT))?;
-        let journal = command.journal.lock();
-        let applies =
-            !journal.is_superseded && (journal.failure.is_none() || journal.shares_failure(client));
-        drop(journal);
-        applies.then_some(command)
-    }
-
-    /// Returns a new command for a project, and ends the earlier one.
-    fn begin(&self, project: &str) -> Arc<Command> {
-        let command = Command::new(
-            Arc::clone(&self.inventories),
-            project,
-            Journal::new(Arc::clone(&self.runs)),
-        );
-        // A container outside of a project has a command of its own.
-        if !project.is_empty()
-            && let Some(earlier) = self
-                .by_project
-                .lock()
-                .insert(project.to_owned(), Arc::clone(&command))
-        {
-            earlier.journal.lock().is_over = true;
-            self.inventories
-                .site
-                .spawn(async move { undo::finish(&earlier).await });
-        }
-        command
-    }
-
-    /// Begins a creation or a stop, which can be the first step of a command. Returns `None` for a container that is no replica of Compose.
-    ///
-    /// # Errors
-    /// The failure of the command, so that Compose changes nothing after the undo.
-    pub(in crate::api) async fn begin_or_continue(
-        &self,
-        all_labels: Labels<'_>,
-        client: Client,
-    ) -> Result<Option<Step>> {
-        let project = all_labels.get(labels::PROJECT);
-        if project.is_empty() || !all_labels.is_set(labels::CONFIG_HASH) || all_labels.is_command()
-        {
-            return Ok(None);
-        }
-        let continues = |command: &Arc<Command>| {
-            let journal = command.journal.lock();
-            // What `compose stop` has stopped must not return with the undo of the next command.
-            let follows_stop = journal.created.is_empty()
-                && !journal.calls.is_empty()
-                && client.trace_id().is_some()
-                && !journal.has_run(client);
-            !(journal.is_past_creations() || follows_stop)
-                || (journal.failure.is_some() && journal.has_run(client) && journal.has_client())
-        };
-        // Concurrent requests of one client must get the same command.
-        let command = {
-            let _lock = self.beginning.lock();
-            self.find(all_labels, client)
-                .filter(continues)
-                .unwrap_or_else(|| self.begin(project))
-        };
-        command.begin_step(client).await.map(Some)
-    }
-
-    /// Same as [`begin_or_continue`](Self::begin_or_continue), for a step that begins no command.
-    pub(in crate::api) async fn step(
-        &self,
-        all_labels: Labels<'_>,
-        client: Client,
-    ) -> Result<Option<Step>> {
-        let is_current = |command: &Arc<Command>| {
-            let journal = command.journal.lock();
-            journal.has_client()
-                && !all_labels.is_command()
-                && (journal.failure.is_none() || journal.has_run(client))
-        };
-        match self.find(all_labels, client).filter(is_current) {
-            Some(command) => command.begin_step(client).await.map(Some),
-            None => Ok(None),
-        }
-    }
-
-    fn with_container(&self, reference: &str) -> Option<Arc<Command>> {
-        self.all().into_values().find(|command| {
-            let journal = command.journal.lock();
-            !journal.is_superseded && !journal.created.is_empty() && journal.has(reference)
-        })
-    }
-
-    /// Same as [`with_container`](Self::with_container), if the client is the command's own run of Compose.
-    fn of_run(&self, reference: &str, client: Client) -> Option<Arc<Command>> {
-        let command = self.with_container(reference);
-        command.filter(|command| command.journal.lock().has_run(client))
-    }
-
-    /// Fails if the command with a container has failed. Compose would otherwise only learn that the undo has removed that.
-    pub(in crate::api) async fn check(&self, reference: &str, client: Client) -> Result<()> {
-        let command = self.of_run(reference, client);
-        let failure = command
-            .as_ref()
-            .and_then(|own| own.journal.lock().failure.clone());
-        match command.zip(failure) {
-            Some((command, failure)) => Err(command.fail(&failure).await),
-            None => Ok(()),
-        }
-    }
-
-    /// Same as [`check`](Self::check), after the end of the detached deploys of a container's service.
-    ///
-    /// Compose can see a successor fail before its rollback has ended. It would then report only that, without the cause and the log.
-    pub(in crate::api) async fn check_after_deploy(
-        &self,
-        reference: &str,
-        client: Client,
-    ) -> Result<()> {
-        let is_deployed = |command: &Arc<Command>| command.journal.lock().is_detached(reference);
-        if let Some(command) = self.of_run(reference, client).filter(is_deployed) {
-            let (_activity, deadline) = (command.begin_activity(), Instant::now() + UNDO_TIMEOUT);
-            while is_deployed(&command) && Instant::now() < deadline {
-                sleep(POLL_INTERVAL).await;
-            }
-        }
-        self.check(reference, client).await
-    }
-
-    /// Undoes the command with a container after a request for that has failed. Returns the error for the client.
-    pub(in crate::api) async fn fail(
-        &self,
-        reference: &str,
-        error: Error,
-        client: Client,
-    ) -> Error {
-        let is_affected = |command: &Arc<Command>| {
-            let journal = command.journal.lock();
-            journal.has_client() && journal.shares_failure(client)
-        };
-        match self.with_container(reference).filter(is_affected) {
-            Some(command) => command.fail(&error).await,
-            None => error,
-        }
-    }
-
-    /// Same as [`fail`](Self::fail), for the creation of a container with these labels.
-    pub(in crate::api) async fn fail_creation(
-        &self,
-        all_labels: Labels<'_>,
-        error: Error,
-        client: Client,
-    ) -> Error {
-        let is_affected = |command: &Arc<Command>| {
-            command.journal.lock().has_client() && !all_labels.is_one_off()
-        };
-        match self.find(all_labels, client).filter(is_affected) {
-            Some(command) => command.fail(&error).await,
-            None => error,
-        }
-    }
-
-    /// Notes an inspection, as Compose gets it.
-    pub(in crate::api) fn note_inspection(&self, shown: &Container, client: Client) {
-        if let Some(command) = self
-            .find(shown.labels(), client)
-            .filter(|_| !shown.labels().is_command())
-        {
-            let (nodes, mut journal) = (self.inventories.site.nodes(), command.journal.lock());
-            if journal.has_run(client) && journal.has_client() && journal.failure.is_none() {
-                journal.note_inspection(
-                    &nodes,
-                    shown,
-                    !self.runs.follows(&command.project, client),
-                );
-            }
-        }
-    }
-
-    /// Notes a command in a container, which can be a `post_start` hook.
-    pub(in crate::api) fn note_exec(&self, container: &Container, client: Client, id: &str) {
-        if let Some(command) = self.find(container.labels(), client) {
-            let mut journal = command.journal.lock();
-            if journal.has_run(client)
-                && journal.has_client()
-                && journal.requested.contains(container.key())
-            {
-                journal.hooks.insert(id.to_owned());
-            }
-        }
-    }
-
-    pub(in crate::api) fn is_hook(&self, exec: &str) -> bool {
-        self.all()
-            .values()
-            .any(|command| command.journal.lock().hooks.contains(exec))
-    }
-
-    /// Undoes the command whose `post_start` hook has failed.
-    pub(in crate::api) async fn fail_hook(&self, exec: &str) {
-        let command = self
-            .all()
-            .into_values()
-            .find(|command| command.journal.lock().hooks.contains(exec));
-        if let Some(command) = command {
-            command
-                .fail(&Error::conflict("a post_start hook has failed"))
-                .await;
-        }
-    }
-
-    /// Lets all commands end whose result is known, so that their containers no longer hold images and volumes.
-    pub(in crate::api) async fn settle_all(&self) {
-        for command in self.all().into_values() {
-            self.wait(async move { command.settle().await }).await;
-        }
-    }
-
-    /// Ends the command of a run of Compose if its result is known. Returns whether the project has a command of that run.
-    pub(in crate::api) async fn end_own(&self, project: &str, client: Client) -> bool {
-        let Some(command) = self
-            .all()
-            .remove(project)
-            .filter(|command| command.journal.lock().has_run(client))
-        else {
-            return false;
-        };
-        self.wait(async move { command.settle().await }).await;
-        true
-    }
-
-    /// Waits until a list of a project shows the result of its command. Only the command's own client ends that.
-    pub(in crate::api) async fn prepare_list(&self, project: &str, client: Client) {
-        if !self.end_own(project, client).await
-            && let Some(command) = self.all().remove(project)
-        {
-            self.wait(async move { command.wait_for_undo().await })
-                .await;
-        }
-    }
-
-    /// Runs a task to its end, and waits for at most [`UNDO_TIMEOUT`].
-    async fn wait(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let task = self.inventories.site.complete(task.map(Ok));
-        let _ = timeout(UNDO_TIMEOUT, task).await;
     }
 }

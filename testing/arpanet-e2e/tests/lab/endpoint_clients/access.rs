@@ -89,9 +89,9 @@ impl<'a> Client<'a> {
                 true => ["shop_own", "shop_default"],
                 false => ["shop-vault-1", "shop-broken-1"],
             };
-            let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+            let now = std::time::UNIX_EPOCH.elapsed().unwrap();
             let query = if route == "/events" {
-                format!("since=1&until={now}")
+                format!("since=1&until={}.{:09}", now.as_secs(), now.subsec_nanos())
             } else {
                 "all=1&stream=0&one-shot=1&verbose=1".to_owned()
             };

@@ -138,6 +138,14 @@ impl Expressions {
                 .load_value(REGISTER, &mark.to_ne_bytes())
                 .store(Field::PacketMark),
             Statement::Dnat(to) => self.nat(libc::NFT_NAT_DNAT, *to),
+            // `NFTA_NAT_{TYPE,FAMILY,REG_PROTO_MIN}`
+            Statement::DnatIpv6Port(port) => {
+                let nat = attributes()
+                    .number(1, libc::NFT_NAT_DNAT)
+                    .number(2, libc::NFPROTO_IPV6);
+                self.load_value(PORT_REGISTER, &port.to_be_bytes())
+                    .push("nat", &nat.number(5, PORT_REGISTER))
+            }
             Statement::Snat(ip) => self.nat(libc::NFT_NAT_SNAT, SocketAddrV4::new(*ip, 0)),
             Statement::Masquerade => self.push("masq", &attributes()),
             Statement::NoTrack => self.push("notrack", &attributes()),

@@ -91,6 +91,8 @@ pub enum Statement {
     SetPacketMark(u32),
     /// `dnat to IP:PORT`. With port 0, the port does not change.
     Dnat(SocketAddrV4),
+    /// `dnat ip6 to :PORT`, which keeps the address
+    DnatIpv6Port(u16),
     /// `snat to IP`
     Snat(Ipv4Addr),
     /// `masquerade`
@@ -167,6 +169,15 @@ impl Table {
             chains: Vec::new(),
             address_set: None,
             sets: Vec::new(),
+        }
+    }
+
+    /// Creates an empty table for IPv6 in memory. Its rules can use addresses only as [`Field::IpHeaderBytes`].
+    #[must_use]
+    pub fn for_ipv6(name: &'static str) -> Self {
+        Self {
+            family: libc::NFPROTO_IPV6,
+            ..Self::new(name)
         }
     }
 

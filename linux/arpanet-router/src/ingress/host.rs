@@ -8,6 +8,7 @@ use arpanet_core::ingress::{IngressPlan, PublicPort};
 use arpanet_core::{NodeAddr, Result};
 use arpanet_netlink::nftables::Table;
 use arpanet_netlink::{HostSnapshot, Namespace, TrackedConnection, container_bridges};
+use ipnet::Ipv4Net;
 
 use super::forward_chain::Variant;
 use super::host_ports::{HostPorts, Problem, accepts};
@@ -134,6 +135,18 @@ impl HostIngress {
         Ok(())
     }
 
+    /// Returns the ports of ingress that IPv6 clients can use. A published port has its own socket for them.
+    ///
+    /// A node that accepts only some addresses must not open others.
+    pub(super) fn ipv6_ports(&self, plan: &IngressPlan) -> BTreeSet<PublicPort> {
+        let is_open = |port: &PublicPort| {
+            plan.addresses.contains(&Ipv4Net::default())
+                && !plan.published.contains_key(port)
+                && !self.used.blocked.contains(port)
+        };
+        plan.ports.keys().copied().filter(is_open).collect()
+    }
+
     pub(super) fn problems(&self, plan: &IngressPlan) -> BTreeMap<PublicPort, Problem> {
         let problem_of = |port: PublicPort| {
             let has_address = self.addresses.iter().any(|ip| accepts(plan, *ip, port));
@@ -160,7 +173,9 @@ fn delete_misdirected_flows(
 ) -> Result<()> {
     host.delete_connections(|flow: &TrackedConnection| {
         let port = keys::port(flow.protocol, flow.destination.port());
+        // The flows of a relay end with it.
         let is_misdirected = match redirected.contains(&(*flow.destination.ip(), port)) {
+            _ if *flow.destination.ip() == host_table::RELAY_TARGET => false,
             true => flow.server == flow.destination,
             false => *flow.server.ip() == INGRESS_ADDRESS,
         };

@@ -20,9 +20,11 @@ use super::keys::{DESTINATION, PORT, TABLE_NAME, destination_key, port_key, rang
 
 /// The address that an instance sees if a host connects to 127.0.0.1.
 const LOOPBACK_CLIENT: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 2);
+/// The address at which the agent passes IPv6 clients to ingress. With 127.0.0.1, they could reach a private program of the host.
+pub(super) const RELAY_TARGET: Ipv4Addr = Ipv4Addr::new(127, 255, 255, 254);
 const LOOPBACK_END: Ipv4Addr = Ipv4Addr::new(127, 255, 255, 255);
 /// After the redirects of Docker and other programs, which therefore keep their ports.
-const LATE_DSTNAT: i32 = -90;
+pub(super) const LATE_DSTNAT: i32 = -90;
 /// Before the redirect of Docker, which can have bound a published port for one of its instances.
 const EARLY_DSTNAT: i32 = -110;
 /// Before Docker's masquerading.
@@ -33,6 +35,18 @@ const RTN_LOCAL: u32 = 2;
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 const IPS_CONFIRMED: u32 = 1 << 3;
 const IPS_DST_NAT: u32 = 1 << 5;
+
+pub(super) fn has_local_destination() -> Statement {
+    Equals(
+        Field::DestinationType.into(),
+        RTN_LOCAL.to_ne_bytes().into(),
+    )
+}
+
+/// Whether a program of the host would receive the packet.
+pub(super) fn has_local_socket() -> Statement {
+    Equals(Field::SocketIsTransparent.into(), vec![0])
+}
 
 /// Returns the table. `bridges` has the indexes of the bridges of containers.
 pub(super) fn table(
@@ -68,10 +82,7 @@ pub(super) fn table(
             vec![
                 InSet(PORT.into(), set),
                 Destination(range(*prefix)),
-                Equals(
-                    Field::DestinationType.into(),
-                    RTN_LOCAL.to_ne_bytes().into(),
-                ),
+                has_local_destination(),
                 Dnat(SocketAddrV4::new(INGRESS_ADDRESS, 0)),
             ]
         }));
@@ -84,11 +95,16 @@ pub(super) fn table(
     ];
     let skip_from = |first| vec![Destination(first..=LOOPBACK_END), Accept];
     let [skip_received, skip_sent] = [0, 2].map(|last| skip_from(Ipv4Addr::new(127, 0, 0, last)));
-    let has_socket = Equals(Field::SocketIsTransparent.into(), vec![0]);
+
     // A program gets its port back at once, also while no agent runs.
-    let skip_used = vec![InSet(PORT.into(), "ports"), has_socket, Accept];
+    let skip_used = vec![InSet(PORT.into(), "ports"), has_local_socket(), Accept];
     let received = redirect(vec![skip_used, skip_received.clone()], &of_ingress);
-    let sent = redirect(vec![skip_sent.clone()], &of_ingress);
+    let relayed = vec![
+        Destination(range(RELAY_TARGET)),
+        InSet(PORT.into(), "ports"),
+        Dnat(SocketAddrV4::new(INGRESS_ADDRESS, 0)),
+    ];
+    let sent = redirect(vec![relayed, skip_sent.clone()], &of_ingress);
     let received_first = redirect(vec![skip_received], &published[..1]);
     let sent_first = redirect(vec![skip_sent], &published);
 

@@ -1,6 +1,6 @@
 //! Forwards public ports to containers, with the address of the client. `docs/architecture/ingress.md` follows a packet.
 //!
-//! Nothing is installed until the cluster has a public port. Everything outlives the process.
+//! Nothing is installed until the cluster has a public port. Everything for IPv4 outlives the process.
 
 mod connections;
 mod forward_chain;
@@ -9,6 +9,7 @@ mod host_ports;
 mod host_table;
 mod inline_form;
 mod instance;
+mod ipv6_clients;
 mod keys;
 mod marks;
 mod relay;
@@ -33,6 +34,7 @@ use tokio::time::Instant;
 use self::host::HostIngress;
 pub(crate) use self::host::remove as remove_from_host;
 pub use self::inline_form::client_prefix;
+use self::ipv6_clients::Ipv6Clients;
 use self::reservations::Reservations;
 use self::router_policy::{OverlayPath, TUNNEL_OVERHEAD, TUNNEL_REMOTE};
 use self::table_cache::TableCache;
@@ -62,6 +64,7 @@ pub(crate) struct IngressState {
     instances: BTreeMap<Ipv4Addr, BTreeSet<IngressPort>>,
     host: HostIngress,
     reservations: Reservations,
+    ipv6_clients: Ipv6Clients,
     unused_since: Option<Instant>,
     /// The last error in the router.
     error: Option<String>,
@@ -258,11 +261,20 @@ impl Router {
             applied.observe(&self.host_net.snapshot().await?);
         }
         self.set_ingress_rule(true).await?;
+        let (namespace, applied_plan) = (host.clone(), Arc::clone(&plan));
         let apply = move || {
-            applied.apply((&host, &config, node), &plan, verify);
+            applied.apply((&namespace, &config, node), &applied_plan, verify);
             Ok(applied)
         };
         ingress.host = self.table_updates.run(apply).await?;
+        let (ports, clients) = (
+            ingress.host.ipv6_ports(&plan),
+            &ingress.reservations.clients,
+        );
+        // IPv4 must keep working on an earlier kernel. The next refresh tries again.
+        if let Err(error) = ingress.ipv6_clients.apply(&host, ports, clients) {
+            tracing::debug!(%error, "could not open the ports of ingress for IPv6 clients");
+        }
         Ok(())
     }
 

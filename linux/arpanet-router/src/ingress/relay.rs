@@ -1,4 +1,4 @@
-//! Passes the clients of a published port that the kernel cannot redirect to 127.0.0.1, where it can. These are mainly those of IPv6.
+//! Passes the clients of a public port that the kernel cannot redirect to the loopback, where it can. These are mainly those of IPv6.
 
 use std::collections::HashMap;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -38,14 +38,22 @@ type Client = (SockaddrStorage, Option<in6_pktinfo>);
 pub(super) struct Relay {
     host: Namespace,
     port: PublicPort,
+    /// The address of the loopback at which the kernel redirects the port.
+    ip: Ipv4Addr,
     clients: Arc<Semaphore>,
 }
 
 impl Relay {
-    pub(super) const fn new(host: Namespace, port: PublicPort, clients: Arc<Semaphore>) -> Self {
+    pub(super) const fn new(
+        host: Namespace,
+        port: PublicPort,
+        ip: Ipv4Addr,
+        clients: Arc<Semaphore>,
+    ) -> Self {
         Self {
             host,
             port,
+            ip,
             clients,
         }
     }
@@ -57,12 +65,12 @@ impl Relay {
             false => self.serve_tcp(socket).await,
         };
         if let Err(error) = result {
-            tracing::warn!(port = %self.port, %error, "could not serve the IPv6 clients of a published port");
+            tracing::warn!(port = %self.port, %error, "could not serve the IPv6 clients of a public port");
         }
     }
 
     fn target(&self) -> SocketAddr {
-        (Ipv4Addr::LOCALHOST, self.port.number()).into()
+        (self.ip, self.port.number()).into()
     }
 
     async fn serve_tcp(&self, socket: Socket) -> io::Result<()> {

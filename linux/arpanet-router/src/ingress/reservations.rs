@@ -25,7 +25,8 @@ const BACKLOG: i32 = 1024;
 pub(super) struct Reservations {
     /// The address of each port, and the task that has its socket.
     held: BTreeMap<PublicPort, (Option<IpAddr>, JoinSet<()>)>,
-    clients: Arc<Semaphore>,
+    /// Limits the clients of all relays.
+    pub(super) clients: Arc<Semaphore>,
 }
 
 impl Default for Reservations {
@@ -67,7 +68,12 @@ impl Reservations {
             for ((port, ip), socket) in missing.into_iter().zip(sockets) {
                 // The search for listening sockets reports the program that has the port.
                 if let Ok(socket) = socket {
-                    let relay = Relay::new(host.clone(), port, Arc::clone(&self.clients));
+                    let relay = Relay::new(
+                        host.clone(),
+                        port,
+                        Ipv4Addr::LOCALHOST,
+                        Arc::clone(&self.clients),
+                    );
                     let mut task = JoinSet::new();
                     task.spawn(relay.serve(socket));
                     self.held.insert(port, (ip, task));
@@ -81,28 +87,26 @@ impl Reservations {
 
 /// Without an address, a host without IPv6 gets a socket at 0.0.0.0.
 fn reserve(ip: Option<IpAddr>, port: PublicPort) -> io::Result<Socket> {
+    let bind_to = |ip: IpAddr| bind((ip, port.number()).into(), port.is_udp(), true);
     match ip {
-        Some(ip) => bind(ip, port),
-        None => bind(Ipv6Addr::UNSPECIFIED.into(), port)
-            .or_else(|_| bind(Ipv4Addr::UNSPECIFIED.into(), port)),
+        Some(ip) => bind_to(ip),
+        None => {
+            bind_to(Ipv6Addr::UNSPECIFIED.into()).or_else(|_| bind_to(Ipv4Addr::UNSPECIFIED.into()))
+        }
     }
 }
 
-fn bind(ip: IpAddr, port: PublicPort) -> io::Result<Socket> {
-    let address = SocketAddr::new(ip, port.number());
-    let kind = if port.is_udp() {
-        Type::DGRAM
-    } else {
-        Type::STREAM
-    };
+/// With `is_dual_stack`, a socket of IPv6 also accepts IPv4.
+pub(super) fn bind(address: SocketAddr, is_udp: bool, is_dual_stack: bool) -> io::Result<Socket> {
+    let kind = if is_udp { Type::DGRAM } else { Type::STREAM };
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
-    if ip.is_ipv6() {
-        socket.set_only_v6(false)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(!is_dual_stack)?;
     }
-    socket.set_reuse_address(!port.is_udp())?;
+    socket.set_reuse_address(!is_udp)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
-    if !port.is_udp() {
+    if !is_udp {
         socket.listen(BACKLOG)?;
     }
     Ok(socket)

@@ -201,7 +201,7 @@ pub struct PeerStatus {
     /// The share of the recent pings that were lost, if a connection that is up keeps losing them. Otherwise 0.
     #[serde(default)]
     pub loss_percent: u8,
-    /// `None` if packets take the direct path.
+    /// `None` if packets take the direct path. While the connection is not up, it is the last relay through which the node has replied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub relayed: Option<RelayedPath>,
 }

@@ -225,7 +225,7 @@ impl RunningTransport for RunningWireGuard {
                 status.endpoint = current
                     .filter(|at| !is_loopback_endpoint(*at))
                     .or(peer.endpoint);
-                if current.is_some_and(is_loopback_endpoint) {
+                if !is_up || current.is_some_and(is_loopback_endpoint) {
                     status.relayed = self.paths.relay.path_to(node);
                 }
                 status.last_handshake = last_handshake;

@@ -6,6 +6,7 @@ use arpanet_client::{
     ErrorReport, ListedNode, NodeDetails, NodeSummary, StackInfo, Status, StatusDetails,
 };
 use arpanet_core::discovery::MemberState;
+use arpanet_core::overlay::PeerState;
 use arpanet_core::{Cluster, Error, ErrorKind, Result};
 use arpanet_wireguard::TunnelKind;
 use axum::Json;
@@ -128,7 +129,13 @@ async fn add_details(cluster: &Cluster, status: Status) -> Result<StatusDetails>
         .collect();
     details.uptime_s = cluster.uptime().map(|uptime| uptime.as_secs());
     details.disconnected_nodes = cluster.disconnected_nodes().await?;
-    details.relayed_nodes = cluster.relayed_nodes().await?;
+    for peer in cluster.overlay().peers().await? {
+        let paths = match peer.state {
+            PeerState::Up => &mut details.relayed_nodes,
+            _ => &mut details.last_relays,
+        };
+        paths.extend(peer.relayed.map(|path| (peer.node, path)));
+    }
     Ok(details)
 }
 

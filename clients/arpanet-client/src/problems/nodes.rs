@@ -100,6 +100,8 @@ pub(super) fn of_members(state: &ClusterState) -> Vec<Problem> {
         problems.push(if is_up(node) {
             let hint = format!("`arpanet2 undrain {address}` returns its services to DNS and ingress");
             Problem::new(ProblemKind::Node, Note, format!("node {name} is drained"), hint).about([subject(address)])
+        } else if let Some(problem) = of_lost_relay(state, address) {
+            problem
         } else {
             let hint = format!(
                 "check its host, agent and firewall; if the host is lost for good, run `arpanet2 forget {address}` on a server"
@@ -119,6 +121,22 @@ pub(super) fn of_members(state: &ClusterState) -> Vec<Problem> {
         );
     }
     problems
+}
+
+/// A node that was only reached through a relay counts as down together with that relay, although it can be running.
+fn of_lost_relay(state: &ClusterState, node: NodeAddr) -> Option<Problem> {
+    let path = state.details.last_relays.get(&node)?;
+    state.node(path.relay).filter(|relay| !is_up(relay))?;
+    let (name, relay) = (state.describe(node), state.describe(path.relay));
+    let message = format!("node {name} is unreachable, because its relay {relay} is down");
+    let local = &state.details.status.node.name;
+    let hint = format!(
+        "bring {relay} back; {}",
+        path.hint(local, state.node_name(node))
+    );
+    let problem = Problem::new(ProblemKind::NodesDown, Failure, message, hint);
+    let detail = "Its host and its containers can be running.".to_owned();
+    Some(problem.detail(detail).about(with_containers(state, node)))
 }
 
 fn last_seen(state: &ClusterState, node: NodeAddr) -> Option<String> {

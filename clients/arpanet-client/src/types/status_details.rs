@@ -25,6 +25,9 @@ pub struct StatusDetails {
     /// The members that this node reaches through another one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub relayed_nodes: BTreeMap<NodeAddr, RelayedPath>,
+    /// The members that this node does not reach now, each with the member through which it has last done so.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub last_relays: BTreeMap<NodeAddr, RelayedPath>,
     /// The drained members that have also closed their ports of ingress.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub closed_ingress_nodes: Vec<NodeAddr>,
@@ -45,6 +48,7 @@ impl From<Status> for StatusDetails {
             stopped_nodes: Vec::new(),
             disconnected_nodes: Vec::new(),
             relayed_nodes: BTreeMap::new(),
+            last_relays: BTreeMap::new(),
             closed_ingress_nodes: Vec::new(),
             downtimes_s: BTreeMap::new(),
             uptime_s: None,

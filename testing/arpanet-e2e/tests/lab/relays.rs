@@ -259,6 +259,24 @@ fn traffic_survives_a_cut_the_death_of_the_relay_and_the_repair() {
     });
 }
 
+#[arpanet_live::needs(root)]
+#[test]
+fn a_peer_whose_only_relay_dies_is_not_offered_for_removal() {
+    let lab = TestLab::start(3);
+    form_cluster(&lab, 3);
+    lab.cut_between("node1", "node3");
+    wait_for_path(&lab, 1, 3, "node2");
+    lab.power_off("node2");
+    let status = || lab.arpanet2("node1", "status");
+    wait_for_text(
+        "node3 (0.3) is unreachable, because its relay node2 (0.2) is down",
+        status,
+    );
+    check_for(Duration::from_secs(5), || {
+        assert!(!status().contains("forget 0.3"))
+    });
+}
+
 #[arpanet_live::needs(wireguard)]
 #[test]
 fn the_kernel_takes_a_relay_for_a_cut_and_for_its_blocked_port() {

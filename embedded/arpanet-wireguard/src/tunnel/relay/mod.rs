@@ -241,7 +241,7 @@ impl Relay {
     }
 
     pub(crate) fn path_to(&self, node: NodeAddr) -> Option<RelayedPath> {
-        let relay = self.routes.lock().get(&node)?.relay?;
+        let relay = self.routes.lock().get(&node)?.last_relay?;
         let name = self.members.read().hop(relay)?.member.name.clone();
         Some(RelayedPath::new(relay, name, self.running()?.ports.clone()))
     }

@@ -20,6 +20,8 @@ const PROBES_PER_ROUND: usize = 3;
 #[derive(Debug, Default)]
 pub(super) struct Route {
     pub(super) relay: Option<NodeAddr>,
+    /// The same, also after that relay was given up.
+    pub(super) last_relay: Option<NodeAddr>,
     /// `None` if the peer has answered since the last packet for it.
     next_probe: Option<Instant>,
     unanswered_rounds: usize,
@@ -74,6 +76,7 @@ impl Route {
         if self.relay == Some(relay) || self.is_searching() {
             *self = Self {
                 relay: Some(relay),
+                last_relay: Some(relay),
                 ..Self::default()
             };
         }

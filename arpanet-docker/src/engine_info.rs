@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use arpanet_core::Result;
+use arpanet_core::{Result, label};
 use bollard::models::{LocalNodeState, Network, SystemInfo};
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::client::EngineClient;
 use crate::config::DockerConfig;
@@ -59,6 +60,35 @@ pub async fn data_root(config: &DockerConfig) -> Result<Option<PathBuf>> {
     let client = EngineClient::new(config.socket.clone());
     let info: SystemInfo = client.get_json("/info").await?;
     Ok(info.docker_root_dir.map(PathBuf::from))
+}
+
+/// Returns the names of the running containers whose log files can grow without a limit, which is Docker's default.
+///
+/// # Errors
+/// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the engine does not respond.
+pub async fn containers_with_unlimited_logs(config: &DockerConfig) -> Result<Vec<String>> {
+    let (client, mut names) = (EngineClient::new(config.socket.clone()), Vec::new());
+    for listed in client.get_list::<Value>("/containers/json").await? {
+        let path = format!(
+            "/containers/{}/json",
+            listed["Id"].as_str().unwrap_or_default()
+        );
+        // The container can have been removed since the list.
+        let inspected: Value = client.get_json(&path).await.unwrap_or_default();
+        let name = inspected["Name"]
+            .as_str()
+            .unwrap_or_default()
+            .trim_start_matches('/');
+        let log = &inspected["HostConfig"]["LogConfig"];
+        let has_limit = log["Config"]["max-size"]
+            .as_str()
+            .is_some_and(|size| size != "-1");
+        if log["Type"] == "json-file" && !has_limit && !name.starts_with(label::KEEPER_PREFIX) {
+            names.push(name.to_owned());
+        }
+    }
+    names.sort();
+    Ok(names)
 }
 
 impl EngineInfo {

@@ -37,7 +37,7 @@ pub use self::api::{
     ServerTls,
 };
 pub use self::config::DockerConfig;
-pub use self::engine_info::{EngineInfo, EngineNetwork, data_root};
+pub use self::engine_info::{EngineInfo, EngineNetwork, containers_with_unlimited_logs, data_root};
 pub use self::engine_process::{EngineProcess, local_path};
 pub use self::engine_settings::{CONFIG_BACKUP_EXTENSION, EngineSettings};
 pub use self::runtime::DockerRuntime;

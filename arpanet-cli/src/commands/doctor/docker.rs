@@ -9,7 +9,10 @@ use std::path::Path;
 use arpanet_core::addr::node_range;
 use arpanet_core::{AppNet, Result, Runtime};
 use arpanet_docker::driver::DRIVER_NAME;
-use arpanet_docker::{DockerRuntime, EngineInfo, EngineNetwork, EngineSettings, local_path};
+use arpanet_docker::{
+    DockerRuntime, EngineInfo, EngineNetwork, EngineSettings, containers_with_unlimited_logs,
+    local_path,
+};
 use arpanet_netlink::{Link, Namespace, TransportProtocol, process_using_port};
 use arpanet_node::process_serving_dns;
 use arpanet_node::settings::{DiscoveryKind, OverlayKind, RuntimeKind};
@@ -62,6 +65,11 @@ pub(super) async fn findings(
     )));
     let engine_settings = EngineSettings::fetch(&config.socket).await;
     findings.extend(settings::findings(&engine_settings, &info.networks));
+    findings.extend(check_logs(
+        &containers_with_unlimited_logs(&config)
+            .await
+            .unwrap_or_default(),
+    ));
     if context.config.overlay_kind() == OverlayKind::Weave
         || context.config.discovery_kind() == DiscoveryKind::Consul
     {
@@ -124,6 +132,19 @@ fn check_storage(driver: &str) -> Finding {
         ),
         _ => Finding::pass("storage", message),
     }
+}
+
+fn check_logs(containers: &[String]) -> Option<Finding> {
+    let names = match containers {
+        [] => return None,
+        [name] => name.clone(),
+        [first, others @ ..] => format!("{first} and {} more", others.len()),
+    };
+    Some(Finding::note(
+        "logs",
+        format!("these containers log without a limit of size, and can fill the disk: {names}"),
+        r#"set "log-opts": {"max-size": "10m"} in Docker's daemon.json and restart Docker, or set that option below logging: in the compose file; then create the containers again"#,
+    ))
 }
 
 fn check_cgroups(driver: &str) -> Finding {

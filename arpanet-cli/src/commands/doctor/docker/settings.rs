@@ -27,6 +27,12 @@ pub(super) fn findings(settings: &EngineSettings, networks: &[EngineNetwork]) ->
             "remove the setting and restart Docker, or add such rules to your own firewall",
         );
     }
+    if settings.disables_userland_proxy {
+        note(
+            "userland-proxy is false: containers in arpanet networks do not reach the ports that Docker itself publishes for such containers on this host",
+            "create the server through the cluster endpoint, which forwards its ports instead, or remove the setting and restart Docker",
+        );
+    }
     if settings.uses_nftables {
         note(
             "firewall-backend is nftables, with which arpanet2 is not tested",

@@ -111,23 +111,50 @@ impl Cluster {
 
     /// Removes the instances of a container of this node from lookups and ingress, so that it can be stopped without a failed request.
     ///
-    /// Returns when the other nodes have the change. It lasts until the container is removed or this node restarts. A second call does
-    /// nothing.
+    /// Returns when the other nodes have the change. It lasts until [`undrain_container`](Self::undrain_container), or until the container
+    /// is removed or this node restarts. A second call does nothing.
     ///
     /// # Errors
     /// [`NotFound`](crate::ErrorKind::NotFound) for an unknown container, and those of discovery. The node then retries in the background.
     pub async fn drain_container(&self, name: &ContainerName) -> Result<()> {
         let Container { name, id, .. } = self.runtime()?.inspect(name).await?;
+        self.set_container_drained(&name, Some(id)).await
+    }
+
+    /// Ends a [`drain_container`](Self::drain_container). Returns when the other nodes have the change. Does nothing for another container.
+    ///
+    /// # Errors
+    /// Those of discovery. The node then retries in the background.
+    pub async fn undrain_container(&self, name: &ContainerName) -> Result<()> {
+        self.set_container_drained(name, None).await
+    }
+
+    /// Whether [`drain_container`](Self::drain_container) applies to the container of this node with this name.
+    #[must_use]
+    pub fn is_container_drained(&self, name: &str) -> bool {
+        let view = self.node.view();
+        view.drained_containers.iter().any(|(drained, id)| {
+            drained.as_str() == name
+                && view
+                    .containers
+                    .get(drained)
+                    .is_some_and(|container| container.id == *id)
+        })
+    }
+
+    /// Drains the container with this name and id, or ends the drain without an id.
+    async fn set_container_drained(&self, name: &ContainerName, id: Option<String>) -> Result<()> {
         {
             let view = &mut *self.node.view();
             view.drained_containers
-                .retain(|name, _| view.containers.contains_key(name));
-            view.drained_containers.insert(name.clone(), id);
+                .retain(|other, _| other != name && view.containers.contains_key(other));
+            view.drained_containers
+                .extend(id.map(|id| (name.clone(), id)));
             view.containers.changed.insert(name.clone());
         }
         let mut report = self.node.reconcile().await;
         self.node.wake_reconciler.notify_one();
-        report.container_errors.remove(&name).map_or(Ok(()), Err)
+        report.container_errors.remove(name).map_or(Ok(()), Err)
     }
 
     pub(super) fn status_of(&self, mut container: Container) -> ContainerStatus {

@@ -99,7 +99,8 @@ fn names_at(container: &Container, ip: Ipv4Addr) -> impl Iterator<Item = ExactNa
 #[derive(Clone, Copy)]
 struct InstanceHealth {
     service: Health,
-    /// Independent of health checks, as in Docker.
+    /// DNS prefers the other containers with a name to a critical one, and still returns a container whose name is its own.
+    /// A starting container counts as passing, because the members of a store must find each other to become healthy.
     aliases: Health,
 }
 
@@ -117,10 +118,11 @@ impl InstanceHealth {
             Some(ContainerHealth::Starting { .. }) => Health::Starting,
             Some(ContainerHealth::Failing { .. }) => Health::Critical,
         };
-        Self {
-            service,
-            aliases: Health::Passing,
-        }
+        let aliases = match service {
+            Health::Critical => Health::Critical,
+            _ => Health::Passing,
+        };
+        Self { service, aliases }
     }
 }
 

@@ -158,10 +158,14 @@ pub(crate) enum Command {
     },
     /// Remove a failed node from the cluster, and rotate the cluster key
     ///
-    /// Names the data that the cluster gives up with the node. In a terminal, it asks first.
+    /// Names the data that the cluster gives up with the node, and the published ports that it had. In a terminal, it asks first, and offers
+    /// this node as the new home of those ports.
     Forget {
         /// The name or the address of the failed node
         node: NodeRef,
+        /// Open its published ports on this node from now on; also works after the removal
+        #[arg(long, value_name = "NODE")]
+        home: Option<NodeRef>,
         /// Do not ask before the data of the node is given up
         #[arg(long, short)]
         yes: bool,

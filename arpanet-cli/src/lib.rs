@@ -147,7 +147,9 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Expose { subnet } => context.client()?.expose(subnet).await,
         Command::Hide { subnet } => context.client()?.hide(subnet).await,
         Command::Addr { node } => commands::addr::run(context, &node).await,
-        Command::Forget { node, yes } => commands::forget::run(context, &node, yes).await,
+        Command::Forget { node, home, yes } => {
+            commands::forget::run(context, &node, home.as_ref(), yes).await
+        }
         Command::Promote(args) => commands::roles::promote(context, &args).await,
         Command::Demote { node } => commands::roles::demote(context, &node).await,
         Command::Rekey => commands::keys::rekey(context).await,

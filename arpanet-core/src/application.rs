@@ -48,6 +48,27 @@ pub struct Applications {
     /// The nodes that run several members of one group.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub crowded_groups: Vec<CrowdedGroup>,
+    /// The projects of Compose that run on a node's own engine, and in no network of the cluster.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub local_projects: BTreeMap<NodeAddr, BTreeSet<String>>,
+}
+
+/// Returns the shell command that brings one of the [local projects](Applications::local_projects) onto the cluster.
+///
+/// Its networks must be created again, which needs a stop. `down` would also detach its anonymous volumes, whereas a recreation keeps them.
+#[must_use]
+pub fn adoption_command(project: &str) -> String {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "_-".contains(letter);
+    // A label can have any text, but Compose accepts only such names.
+    let project = if project.chars().all(is_allowed) {
+        project
+    } else {
+        "PROJECT"
+    };
+    let compose = format!("docker --context arpanet2 compose -p {project}");
+    format!(
+        "{compose} stop && docker --context default network prune -f --filter label=com.docker.compose.project={project} && {compose} up -d --force-recreate"
+    )
 }
 
 /// Containers of a project that have the same label `arpanet.group`, and share a node. The loss of that node takes them all.

@@ -29,6 +29,13 @@ pub enum MoveGoal {
     },
     /// Spreads the replicas of each service and all running containers evenly, with as few moves as possible.
     Rebalance,
+    /// Lists the published ports that open on a node, and moves no container. The node can be down or removed.
+    Ports {
+        /// The node.
+        node: NodeAddr,
+        /// The node that takes over these ports for good.
+        home: Option<NodeAddr>,
+    },
 }
 
 /// A request to move containers.

@@ -92,6 +92,14 @@ async fn drain(
             "warning: these services have no instance on another node: {names}"
         ));
     }
+    // `--move` has reported them already.
+    if moved.is_none()
+        && let Ok(Some(ports)) = moves::describe_ports(&client, address, None).await
+    {
+        print_message(format!(
+            "warning: these published ports are closed while that host reboots: {ports}"
+        ));
+    }
     let mut result = json!({ "address": address, "drained": true, "last_instances": losing });
     if let Some(moved) = moved {
         result["moves"] = json!(moved);

@@ -1,11 +1,13 @@
 //! `arpanet2 forget`
 
-use arpanet_client::ListedNode;
-use arpanet_core::Result;
+use arpanet_client::{ListedNode, NodeClient};
 use arpanet_core::cluster::RemovalReport;
 use arpanet_core::discovery::MemberState;
+use arpanet_core::relocation::MoveGoal;
 use arpanet_core::roster::NodeRef;
+use arpanet_core::{NodeAddr, Result};
 
+use super::moves;
 use crate::context::CommandContext;
 use crate::error_output::usage_error;
 use crate::output::print_message;
@@ -14,6 +16,7 @@ use crate::{confirmation, node_lookup};
 pub(crate) async fn run(
     context: &CommandContext,
     node: &NodeRef,
+    home: Option<&NodeRef>,
     is_confirmed: bool,
 ) -> Result<()> {
     let (address, client) = (
@@ -22,6 +25,12 @@ pub(crate) async fn run(
     );
     let node = node_lookup::describe(node, address);
     let effect = confirmation::describe_data(&client, address, &node).await;
+    let home = moves::resolve(context, home).await?;
+    // An unsuitable new home is refused before the removal.
+    let ports = match moves::describe_ports(&client, address, home).await {
+        Err(error) if home.is_some() => return Err(error),
+        result => result.unwrap_or_default(),
+    };
     // The agent refuses to remove a node that responds.
     let is_up = |it: &ListedNode| it.address == address && it.state == MemberState::Alive;
     let is_confirmed = is_confirmed || client.nodes().await?.iter().any(is_up);
@@ -37,7 +46,48 @@ pub(crate) async fn run(
     if let Some(effect) = effect.filter(|_| answer.is_none()) {
         print_message(format!("warning: {effect}"));
     }
-    context.print(&report, |report| render(&node, report))
+    context.print(&report, |report| render(&node, report))?;
+    let home = match (home, ports) {
+        (None, Some(ports)) => offer_home(&client, address, &ports, is_confirmed).await?,
+        _ => home,
+    };
+    if home.is_some() {
+        moves::apply(
+            context,
+            MoveGoal::Ports {
+                node: address,
+                home,
+            },
+            false,
+            false,
+        )
+        .await?;
+    }
+    Ok(())
+}
+
+/// Returns this node if the operator accepts it as the new home. Ports never open on another host without that consent.
+async fn offer_home(
+    client: &NodeClient,
+    node: NodeAddr,
+    ports: &str,
+    is_confirmed: bool,
+) -> Result<Option<NodeAddr>> {
+    let local = client.status().await?.node;
+    let (name, closed) = (
+        local.name,
+        format!("these published ports were on {node}, and are closed: {ports}"),
+    );
+    if !is_confirmed
+        && confirmation::ask(&format!("{closed}\nThey can open on {name} from now on."))
+            == Some(true)
+    {
+        return Ok(Some(local.address));
+    }
+    print_message(format!(
+        "warning: {closed}\nhint: to open them on {name}, run: arpanet2 forget {node} --home {name}"
+    ));
+    Ok(None)
 }
 
 fn render(node: &str, report: &RemovalReport) -> String {

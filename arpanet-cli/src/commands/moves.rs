@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use arpanet_client::NodeClient;
 use arpanet_core::relocation::{MoveEvent, MoveGoal, MoveRequest, MoveState};
 use arpanet_core::roster::NodeRef;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
@@ -73,6 +74,27 @@ pub(crate) async fn apply(
     }
 }
 
+/// Describes the published ports that open on a node, such as `8080 of shop`. Returns `None` if it has none.
+///
+/// # Errors
+/// If this node has no cluster endpoint, or `home` cannot take the ports over.
+pub(super) async fn describe_ports(
+    client: &NodeClient,
+    node: NodeAddr,
+    home: Option<NodeAddr>,
+) -> Result<Option<String>> {
+    let request = MoveRequest::new(MoveGoal::Ports { node, home }, true);
+    let (mut events, mut projects) = (client.move_containers(&request).await?, Vec::new());
+    while let Some(event) = events.next().await? {
+        projects.push(format!(
+            "{} of {}",
+            event.detail.unwrap_or_default(),
+            event.name
+        ));
+    }
+    Ok((!projects.is_empty()).then(|| printable(&projects.join("; "))))
+}
+
 fn unfinished(message: &'static str) -> Error {
     Error::new(ErrorKind::Unavailable, message)
         .with_hint("the nodes complete the move that has begun; repeat the command for the others")
@@ -101,7 +123,7 @@ async fn follow(context: &CommandContext, request: &MoveRequest) -> Result<Vec<M
                 "the published ports of {name} ({ports}) pass from {from} to {to}"
             )),
             (MoveState::Ports, None, ports) => Some(format!(
-                "warning: the published ports of {name} ({ports}) stay on {from}; to retire it, add --home NODE"
+                "warning: the published ports of {name} ({ports}) stay on {from}, and are closed while it reboots; to retire it, add --home NODE"
             )),
             _ => None,
         };

@@ -1,21 +1,23 @@
 //! `arpanet2 stop` and `reset`
 
 use arpanet_client::Shutdown;
+use arpanet_core::application::ApplicationService;
 use arpanet_core::runtime::ContainerState;
-use arpanet_core::{ErrorKind, Result};
+use arpanet_core::{ErrorKind, NodeAddr, Result};
 use arpanet_docker::driver::stored_sandboxes;
 use arpanet_node::files::remove_dir;
 use arpanet_node::state_files::NodeState;
 use arpanet_node::{agent_lock, consul_container};
 use arpanet_util::http::client_builder;
+use itertools::Itertools;
 
 use super::setup;
 use super::upgrade::volatile_records;
-use crate::confirmation;
 use crate::context::{CommandContext, require_root};
 use crate::error_output::usage_error;
-use crate::output::{print_message, spinner};
+use crate::output::{print_message, printable, spinner};
 use crate::service::AgentService;
+use crate::{applications, confirmation};
 
 pub(crate) async fn stop(context: &CommandContext) -> Result<()> {
     // The program may have been replaced while its agent was running.
@@ -40,6 +42,7 @@ pub(crate) async fn reset(context: &CommandContext, is_confirmed: bool) -> Resul
         Some(node) => confirmation::describe_data(&context.client()?, node, "this node").await,
         None => None,
     };
+    let projects = projects_of(context, node).await;
     let has_asked =
         !is_confirmed && confirm(connected_containers(context).await?, data.as_deref())?;
     if let Some(data) = data.filter(|_| !has_asked) {
@@ -76,7 +79,39 @@ pub(crate) async fn reset(context: &CommandContext, is_confirmed: bool) -> Resul
         Some(node) => format!("node {node} was removed from this host"),
         None => "this host has no node".to_owned(),
     });
+    if let Some(projects) = projects {
+        print_message(format!(
+            "note: these projects had containers on this host, which have lost their networks and ports: {projects}\n\
+             hint: to run one on this engine again with its volumes, run in its directory: docker --context default compose up -d --force-recreate"
+        ));
+    }
     Ok(())
+}
+
+/// Returns the names of the Compose projects that the cluster has run on a node. Returns `None` if there is none, or no agent runs.
+async fn projects_of(context: &CommandContext, node: Option<NodeAddr>) -> Option<String> {
+    let (node, applications) = (
+        node?,
+        applications::fetch(&context.client().ok()?).await.ok()?,
+    );
+    let local = applications.local_projects.get(&node);
+    let is_here = |service: &&ApplicationService| {
+        !service.is_applied
+            && service
+                .containers
+                .iter()
+                .any(|container| container.node == node)
+    };
+    let projects = applications
+        .services
+        .iter()
+        .filter(is_here)
+        .filter_map(|service| service.project.as_ref());
+    let names = projects
+        .filter(|project| local.is_none_or(|local| !local.contains(*project)))
+        .unique()
+        .join(", ");
+    (!names.is_empty()).then(|| printable(&names))
 }
 
 /// Counts the running containers with an address of the overlay. Without an agent, only those of the network driver are known.

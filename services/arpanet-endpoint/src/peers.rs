@@ -36,6 +36,7 @@ use crate::services::replacement::readiness::{self, IsMarkedReady, Verify};
 use crate::services::replacement::retirement::{self, ConfirmHandover, Retire};
 use crate::services::replacement::sidecars::{self, ListSidecars, RenewSidecar};
 use crate::services::replacement::sockets::{self, ListListeners};
+use crate::services::replacement::withdrawal::{self, Withdraw};
 use crate::services::revisions::custody::{self, CheckCustody, GetTemplate, StoreTemplate};
 use crate::services::revisions::logs::{self, ReadPastLogs};
 use crate::services::revisions::recorder::{self, RecordService};
@@ -140,6 +141,7 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
         Verify(verify) => readiness::verify_here(site, verify).await?,
         IsMarkedReady(IsMarkedReady { container }) => site.cluster.is_marked_ready(&container),
         ConfirmHandover(ConfirmHandover { node, name }) => retirement::confirm_handover(site, node, &name).await?,
+        Withdraw(request) => withdrawal::on_request(inventories, request).await?,
         Retire(Retire { container }) => retirement::retire(inventories, &container).await?,
 
         ListMoveCandidates(ListMoveCandidates { volumes }) => recipe::move_candidates(services, volumes).await?,

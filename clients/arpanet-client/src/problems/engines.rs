@@ -1,10 +1,10 @@
-//! The problems of Docker engines, and of the memory limits of their containers.
+//! The problems of Docker engines, of the memory limits of their containers, and of their own projects.
 
 use arpanet_core::NodeAddr;
-use arpanet_core::application::EngineFault;
+use arpanet_core::application::{EngineFault, adoption_command};
 use arpanet_core::discovery::Health;
 
-use super::ProblemLevel::{Failure, Warning};
+use super::ProblemLevel::{Failure, Note, Warning};
 use super::{ClusterState, Problem, ProblemKind, Subject};
 use crate::ListedInstance;
 
@@ -67,6 +67,25 @@ pub(super) fn of_memory_limits(state: &ClusterState) -> Vec<Problem> {
             .then(|| problem.about([Subject::new("node", address)]))
     });
     overbooked.collect()
+}
+
+/// Compose finds the containers of such a project through the endpoint, too, and then leaves them as they are.
+pub(super) fn of_local_projects(state: &ClusterState) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (node, projects) in &state.applications.local_projects {
+        let name = state.node_name(*node);
+        for project in projects {
+            let message = format!("project {project} runs only on the own engine of {name}");
+            let hint = format!(
+                "to bring it onto the cluster with all its volumes, run on {name} in its directory: `{}`",
+                adoption_command(project)
+            );
+            let problem = Problem::new(ProblemKind::Placement, Note, message, hint);
+            let detail = "Other hosts cannot reach its containers, or run its replicas.".to_owned();
+            problems.push(problem.detail(detail).about([Subject::new("node", node)]));
+        }
+    }
+    problems
 }
 
 #[cfg(test)]

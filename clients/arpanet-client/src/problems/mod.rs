@@ -3,6 +3,7 @@
 mod containers;
 mod engines;
 mod nodes;
+mod ports;
 mod services;
 
 use std::collections::BTreeMap;
@@ -64,7 +65,7 @@ pub enum ProblemKind {
     ChecksFailing,
     /// Some containers of a service have crashed, restart or are lost.
     ContainersDown,
-    /// An ingress port has no instance that accepts connections.
+    /// An ingress port has no instance that accepts connections, or the home node of a published port is down.
     IngressUnavailable,
     /// A container's name or a volume exists on several nodes.
     Duplicate,
@@ -84,7 +85,7 @@ pub enum ProblemKind {
     RemovalStuck,
     /// A Docker engine is stopped or frozen, its containerd does not respond, or its disk is full.
     EngineFailing,
-    /// The memory of a node is overbooked, or members of a group share a node.
+    /// The memory of a node is overbooked, members of a group share a node, or a project runs outside of the cluster.
     Placement,
     /// Two nodes reach each other only through a relay.
     Relayed,
@@ -240,13 +241,15 @@ impl ClusterState {
             problems.extend(services::of_duplicates(self));
             problems.extend(services::of_stuck_removals(self));
             problems.extend(services::of_services(self));
-            problems.extend(services::of_ingress(self));
+            problems.extend(ports::of_ingress(self));
+            problems.extend(ports::of_home_nodes(self));
             problems.extend(containers::of_containers(self));
             problems.extend(containers::of_conflicts(self));
             problems.extend(containers::of_failover(self));
             problems.extend(nodes::of_resources(self));
             problems.extend(engines::of_memory_limits(self));
             problems.extend(containers::of_groups(self));
+            problems.extend(engines::of_local_projects(self));
         }
         problems.sort_by_key(|problem| (problem.level, !problem.degrades));
         problems

@@ -1,4 +1,4 @@
-//! The problems of services, of their public ports and of their data.
+//! The problems of services and of their data.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,6 @@ use arpanet_core::application::{
     ServiceContainer, ServingState, StuckRemoval,
 };
 use arpanet_core::discovery::{Health, MemberState};
-use arpanet_core::ingress::{IngressStatus, InstanceState};
 
 use super::ProblemLevel::{Failure, Warning};
 use super::engines::is_engine;
@@ -411,24 +410,4 @@ fn of_instances(state: &ClusterState, service: &ListedService) -> Vec<Problem> {
     } else {
         Vec::new()
     }
-}
-
-pub(super) fn of_ingress(state: &ClusterState) -> Option<Problem> {
-    let is_served = |port: &IngressStatus| {
-        let mut states = port.instances.iter().map(|instance| instance.state);
-        states.any(|state| matches!(state, InstanceState::Passing | InstanceState::Starting))
-    };
-    // A published port has the problems of its service.
-    let ports = state
-        .ingress
-        .iter()
-        .filter(|port| port.home.is_none() && !is_served(port));
-    let ports = Vec::from_iter(ports.map(|port| port.port.to_string()));
-    let message = format!(
-        "ingress has no healthy instance for {}",
-        abbreviate(ports.clone(), ", ")
-    );
-    let hint = "its clients are refused until an instance is healthy; `arpanet2 ingress` shows the state of each";
-    let problem = Problem::new(ProblemKind::IngressUnavailable, Failure, message, hint);
-    (!ports.is_empty()).then(|| problem.about(ports.iter().map(|port| Subject::new("port", port))))
 }

@@ -1,7 +1,7 @@
 //! Looks ahead in the compose files of a project, because Compose requests one container at a time.
 //!
 //! Only the requests define the containers. The files decide only whether volumes and paths stay on
-//! the entry node, which is the default.
+//! the entry node, which is the default. They also reveal settings that cannot work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,6 +19,8 @@ use crate::error::Result;
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Settings with which a service can need the node of another one, or which hide its mounts.
 const JOINING_KEYS: [&str; 5] = ["extends", "volumes_from", "network_mode", "pid", "ipc"];
+/// Sections below `deploy` that only Swarm applies.
+const IGNORED_KEYS: [&str; 3] = ["placement", "update_config", "rollback_config"];
 /// Settings with which a service expects the entry node.
 const HOST_KEYS: [&str; 3] = ["devices", "gpus", "uts"];
 /// Texts that make a service expect the entry node, in whichever setting they appear.
@@ -36,8 +38,9 @@ pub(super) struct Outline {
     pub(super) read_beside_volumes: Vec<PathBuf>,
     /// The files of configs and secrets.
     pub(super) files: Vec<PathBuf>,
-    /// The services with `deploy.mode: global`.
-    pub(super) with_ignored_mode: BTreeSet<String>,
+    /// See [`ProjectFiles`](crate::model::ProjectFiles).
+    pub(super) ignored_settings: BTreeMap<String, BTreeSet<String>>,
+    pub(super) shares_port: Option<String>,
 }
 
 /// A service, from all files that mention it.
@@ -46,6 +49,8 @@ struct Service {
     has_volume: bool,
     is_tied: bool,
     has_ports: bool,
+    has_fixed_port: bool,
+    replicas: usize,
     is_internal: bool,
     read: Vec<PathBuf>,
 }
@@ -90,9 +95,22 @@ impl Outline {
         for (name, settings) in all("services") {
             let service = services.entry(name).or_default();
             outline.add_mounts(service, settings, directory);
-            if settings["deploy"]["mode"] == "global" {
-                outline.with_ignored_mode.insert(name.clone());
+            let deploy = &settings["deploy"];
+            let ignored = IGNORED_KEYS
+                .into_iter()
+                .filter(|key| deploy[key].entries().next().is_some());
+            for key in ignored.chain((deploy["mode"] == "global").then_some("mode")) {
+                outline
+                    .ignored_settings
+                    .entry(name.clone())
+                    .or_default()
+                    .insert(key.to_owned());
             }
+            let replicas = deploy["replicas"].as_str().or(settings["scale"].as_str());
+            service.replicas = replicas.map_or(service.replicas, |text| {
+                without_variables(text, true).parse().unwrap_or(1)
+            });
+            service.has_fixed_port |= settings["ports"].items().iter().any(has_fixed_number);
             let mut links = settings["links"].items().iter();
             outline.ties_volumes |= links.any(|link| link.text().contains(':'))
                 || JOINING_KEYS.iter().any(|key| !settings[key].is_null());
@@ -106,6 +124,10 @@ impl Outline {
                 !network["internal"].is_null() && (name == "default" || networks.contains(name))
             });
         }
+        let mut sharing = services
+            .iter()
+            .filter(|(_, service)| service.replicas > 1 && service.has_fixed_port);
+        outline.shares_port = sharing.next().map(|(name, _)| (*name).clone());
         for service in services.into_values().filter(|service| service.has_volume) {
             outline.ties_volumes |= service.is_tied || (service.has_ports && service.is_internal);
             outline.read_beside_volumes.extend(service.read);
@@ -166,6 +188,13 @@ fn can_need_engine(port: &Value) -> bool {
     let text = without_variables(&text, true);
     let address = text.rsplitn(3, ':').nth(2).unwrap_or_default();
     text.contains('-') || text.contains("sctp") || !["", "0.0.0.0", "127.0.0.1"].contains(&address)
+}
+
+/// Whether an entry of `ports` has one public port, and neither a random one nor a range.
+fn has_fixed_number(port: &Value) -> bool {
+    let text = without_variables(port.as_str().unwrap_or(port["published"].text()), true);
+    let public = text.rsplit(':').nth(usize::from(port.is_string()));
+    public.is_some_and(|number| number.parse().is_ok_and(|number: u16| number > 0))
 }
 
 fn can_be_bridge(key: &str, network: &Value, is_cluster_network: &dyn Fn(&str) -> bool) -> bool {
@@ -238,6 +267,26 @@ mod tests {
     }
 
     #[test]
+    fn finds_replicas_that_must_share_a_port() {
+        for (settings, shares_port) in [
+            ("deploy: {replicas: 3}, ports: ['8080:80']", true),
+            (
+                "deploy: {replicas: '${N:-2}'}, ports: ['127.0.0.1:${PORT:-53}:53/udp']",
+                true,
+            ),
+            ("scale: 2, ports: [{target: 80, published: 8080}]", true),
+            (
+                "scale: 2, ports: [80, '8080-8082:80', '127.0.0.1::80', {target: 80}]",
+                false,
+            ),
+            ("deploy: {replicas: 1}, ports: ['8080:80']", false),
+        ] {
+            let found = outline(&format!("services: {{web: {{{settings}}}}}")).shares_port;
+            assert_eq!(found.as_deref(), shares_port.then_some("web"), "{settings}");
+        }
+    }
+
+    #[test]
     fn resolves_paths_in_the_directory_of_the_project() {
         let second =
             "services: {db: {volumes: ['./a/../init:/i:z,ro']}}\nsecrets: {key: {file: ../key}}";
@@ -246,7 +295,7 @@ mod tests {
             written: vec!["/srv/shop/www".into()],
             read_beside_volumes: vec!["/srv/shop/init".into()],
             files: vec!["/srv/key".into()],
-            with_ignored_mode: BTreeSet::new(),
+            ..Outline::default()
         };
         assert_eq!(outline(second), expected);
     }

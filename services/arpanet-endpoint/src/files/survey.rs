@@ -35,7 +35,7 @@ pub(crate) async fn examine(
         }
     }
     let directory = all_labels.get(labels::WORKING_DIR);
-    // The first replica of a service gets the warning about `deploy.mode`.
+    // The first replica of a service gets the warnings about its settings.
     let is_first = all_labels.get(labels::NUMBER) == "1" && !all_labels.has(labels::ID);
     // If the client runs on another computer, this host does not have the project's directory.
     if !Path::new(directory).is_absolute()
@@ -135,7 +135,8 @@ impl Project {
         let mut beside_volumes = outline.read_beside_volumes.iter().chain(&outline.files);
         files.ties_volumes =
             has_new_volume && (outline.ties_volumes || beside_volumes.any(is_tied));
-        files.with_ignored_mode = outline.with_ignored_mode;
+        (files.ignored_settings, files.shares_port) =
+            (outline.ignored_settings, outline.shares_port);
         Some(files)
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::desired::stand_in;
 use super::discovered::Discovered;
 use super::forecast::FailoverForecast;
-use super::snapshot::{ContainerSet, Presence, Snapshot, Source};
+use super::snapshot::{ContainerSet, Presence, Snapshot, Source, live_restored};
 use super::{Inventories, records, vanished};
 use crate::docker::{Labels, labels};
 use crate::error::{Error, Result};
@@ -33,7 +33,7 @@ use crate::transport::peer_requests;
 /// Changes within this time are handled together on a node without an endpoint.
 const OBSERVER_INTERVAL: Duration = Duration::from_millis(100);
 const PAUSE_PER_CONTAINER: Duration = Duration::from_micros(300);
-/// How often the majority and the settings for failover are compared. No event reports their changes.
+/// How often the majority, the settings for failover and the addresses on stopped engines are compared. No event reports their changes.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time in which a restored node gets the current cluster key, and reaches the endpoint of another node.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -44,6 +44,7 @@ peer_requests! {
 }
 
 fn condition_of(
+    snapshot: &Snapshot,
     source: &Source,
     container: &ContainerSummary,
     forecast: &FailoverForecast<'_>,
@@ -52,6 +53,7 @@ fn condition_of(
     match own.state {
         ServingState::Stopped => own,
         _ if source.presence == Presence::Down => forecast.with_lost_node(container),
+        _ if snapshot.live_restored.contains(&container.id) => own,
         _ if source.inventory.info.iter().any(|info| info.is_stopped) => {
             forecast.with_stopped_engine(container)
         }
@@ -73,7 +75,17 @@ pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<
     let mut changes = site.nodes.subscribe();
     let mut major_changes = inventories.major_changes.subscribe();
     major_changes.mark_changed();
-    let polled_facts = || (site.cluster.has_quorum(), site.cluster.failover_settings());
+    let polled_facts = || {
+        let (cluster, nodes) = (&site.cluster, site.nodes());
+        let all = nodes
+            .iter()
+            .filter_map(|node| Some((node.address, node.inventory.as_deref()?)));
+        (
+            cluster.has_quorum(),
+            cluster.failover_settings(),
+            live_restored(cluster, all),
+        )
+    };
     loop {
         let earlier = polled_facts();
         let had_major_change = major_changes.borrow_and_update().has_changed();
@@ -178,6 +190,20 @@ fn summarize(snapshot: &Snapshot) -> Applications {
             .info
             .as_ref()
             .filter(|_| member.presence == Presence::Up);
+        // Podman cannot use the networks of the cluster.
+        if info.is_some_and(|info| !info.is_podman) {
+            for project in inventory
+                .containers
+                .values()
+                .filter_map(ContainerSummary::local_project)
+            {
+                applications
+                    .local_projects
+                    .entry(node)
+                    .or_default()
+                    .insert(project.to_owned());
+            }
+        }
         let fault = info.and_then(EngineInfo::fault);
         applications
             .engine_faults
@@ -198,7 +224,7 @@ fn summarize(snapshot: &Snapshot) -> Applications {
         let condition = match selection.hidden.contains(&(node, name.to_string())) {
             true => Condition::new(ServingState::Hidden),
             false if is_stopped => Condition::new(ServingState::Stopped),
-            false => condition_of(source, container, &forecast),
+            false => condition_of(snapshot, source, container, &forecast),
         };
         entries.push(Entry::new(node, container, condition));
     }

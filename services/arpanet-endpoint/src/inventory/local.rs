@@ -240,6 +240,8 @@ impl LocalInventory {
                 inspected: inspected.as_ref(),
                 health: name.parse().ok().and_then(|name| health.get(&name)),
                 is_marked_ready: inventories.site.cluster.is_marked_ready(id),
+                is_drained: inventories.site.cluster.is_container_drained(name),
+                has_address: inventories.site.gives_address(listed),
                 stopped_at: self.stops.get(id).copied(),
                 is_dismissed: changes.are_dismissed,
                 is_abandoned: match Caller::of(listed.labels()) {

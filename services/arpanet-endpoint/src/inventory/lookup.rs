@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Inventories;
+use super::{Inventories, snapshot};
 use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerName, labels};
 use crate::error::{Error, Result};
 use crate::model::{self, AnyContainer, ContainerSummary, NO_PREDECESSOR, Place, split_temporary};
@@ -36,8 +36,7 @@ impl Inventories {
     ///
     /// Only an engine with live restore leaves its containers running when it stops. Its agent withdraws the addresses of the others.
     pub(crate) fn still_serves(&self, node: &Node, name: &str) -> bool {
-        let claims = |name| self.site.cluster.claims_of(node.address, &name);
-        let has_address = || name.parse().is_ok_and(|name| !claims(name).is_empty());
+        let has_address = || snapshot::has_address(&self.site.cluster, node.address, name);
         node.reachable_agent().is_some() && (node.is(|info| !info.is_stopped) || has_address())
     }
 

@@ -10,6 +10,7 @@ use serde_json::Value;
 use time::OffsetDateTime;
 
 use super::downtime::Downtime;
+use crate::docker::is_user_network;
 use crate::docker::{Container, Json, Labels, labels};
 use crate::model::OriginalRequest;
 use crate::model::{
@@ -45,6 +46,9 @@ pub(super) struct Observation<'a> {
     pub(super) health: Option<&'a ContainerHealth>,
     /// Whether a deploy has found it ready. After a renaming, `health` is that of another container for a moment.
     pub(super) is_marked_ready: bool,
+    pub(super) is_drained: bool,
+    /// Whether it gets an address in the cluster.
+    pub(super) has_address: bool,
     /// The time of the last command that has stopped it, in nanoseconds since 1970.
     pub(super) stopped_at: Option<i64>,
     /// Whether a client has just stopped it, although it was not running. Engines send no event for that.
@@ -106,6 +110,9 @@ impl Observation<'_> {
             details: Some(Details {
                 condition,
                 is_stopped_by_command,
+                is_drained: self.is_drained,
+                is_local: self.is_local(),
+                routing: listed.routing_version(),
                 finished: self.finished(),
                 has_exited: self.has_exited,
                 networks: networks.filter(|_| first.is_some()).collect(),
@@ -116,6 +123,14 @@ impl Observation<'_> {
             }),
             data: first,
         }
+    }
+
+    fn is_local(&self) -> bool {
+        let (listed, mut networks) = (self.listed, self.listed.networks());
+        !listed.is_placed()
+            && !self.has_address
+            && listed.unit().project().is_some()
+            && networks.any(|name| is_user_network(name))
     }
 
     /// A failed start does not change the time of the last end, so it gets a mark.

@@ -222,6 +222,7 @@ async fn engine_info(inventories: &Inventories) -> Result<EngineInfo> {
         probed_fault: None,
         standby_losses: 0,
         is_hidden: false,
+        lacks_userland_proxy: !site.host.has_userland_proxy(),
         forwards_ports: site.cluster.overlay().capabilities().published_ports,
         replaces_containers: site.cluster.overlay().capabilities().redirects,
         files: Some(site.config.state_dir.join(COPIES_DIRECTORY)),

@@ -288,6 +288,7 @@ mod tests {
                 replaces_containers: true,
                 files: None,
                 runtimes: BTreeSet::new(),
+                lacks_userland_proxy: false,
                 published_capability: Some(crate::model::Capability::LATEST),
             }),
             volumes: by_key((0..volumes).map(volume), |volume| &volume.name),

@@ -8,6 +8,7 @@ use arpanet_core::relocation::FailoverSettings;
 use arpanet_core::{Cluster, NodeAddr};
 
 use super::duplicates::{self, RankedContainer, UNRANKED};
+use crate::docker::ContainerIdBuf;
 use crate::model::{AnyContainer, ContainerSummary, Inventory, Removals, Transfer, Transfers};
 use crate::model::{Capability, DesiredStates, merge_states};
 
@@ -51,6 +52,8 @@ pub(super) struct Snapshot {
     pub(super) local: NodeAddr,
     /// Whether a member has no inventory here, so that its containers are unknown.
     pub(super) lacks_inventories: bool,
+    /// The containers that still serve, although their engine has stopped.
+    pub(super) live_restored: BTreeSet<ContainerIdBuf>,
 }
 
 #[derive(Debug, Default)]
@@ -63,12 +66,42 @@ pub(super) struct Selection<'a> {
     pub(super) duplicates: Vec<Duplicate>,
 }
 
+/// Whether a container still has an address. If an engine stops without live restore, its agent withdraws those of its containers.
+pub(super) fn has_address(cluster: &Cluster, node: NodeAddr, name: &str) -> bool {
+    name.parse()
+        .is_ok_and(|name| !cluster.claims_of(node, &name).is_empty())
+}
+
+/// Returns the containers of stopped engines that keep running.
+pub(super) fn live_restored<'a>(
+    cluster: &Cluster,
+    inventories: impl Iterator<Item = (NodeAddr, &'a Inventory)>,
+) -> BTreeSet<ContainerIdBuf> {
+    let stopped =
+        inventories.filter(|(_, inventory)| inventory.info.iter().any(|info| info.is_stopped));
+    let all = stopped.flat_map(|(node, inventory)| {
+        inventory
+            .containers
+            .values()
+            .map(move |known| (node, known))
+    });
+    let serving =
+        all.filter(|(node, known)| known.is_running && has_address(cluster, *node, &known.name));
+    serving.map(|(_, known)| known.id.clone()).collect()
+}
+
 impl Snapshot {
     pub(super) fn new(cluster: &Cluster, sources: Vec<Source>, removals: Removals) -> Self {
         let members = sources.iter().filter(|source| source.is_member());
         let published = members.map(|member| (member.node, &member.inventory.transfers));
         Self {
             transfers: Transfers::new(published),
+            live_restored: live_restored(
+                cluster,
+                sources
+                    .iter()
+                    .map(|source| (source.node, &*source.inventory)),
+            ),
             sources,
             removals,
             failover_settings: cluster.failover_settings(),

@@ -18,7 +18,7 @@ use super::start::Inspected;
 use crate::docker::{ContainerIdBuf, Status};
 use crate::error::Result;
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, ContainerSummary, Place, ServiceId, policy};
+use crate::model::{AnyContainer, ContainerSummary, Place, policy};
 use crate::transport::{CALL_TIMEOUT, ClusterLock, Nodes, Parameters};
 
 /// The pause after a first restart. It doubles with each further one.
@@ -110,10 +110,7 @@ async fn restart_in_turn(
     history: &Mutex<History>,
 ) -> Result<()> {
     let (site, id) = (&inventories.site, &*known.id);
-    let service = || ServiceId::of(&known.name, known.labels()).to_string();
-    let group = known.labels().membership();
-    let peers = group.map_or_else(service, str::to_owned);
-    let _turn = site.lock(ClusterLock::Restart(peers)).await?;
+    let _turn = site.lock(ClusterLock::Restart(known.peers())).await?;
     if !restart(inventories, known).await? {
         return Ok(());
     }

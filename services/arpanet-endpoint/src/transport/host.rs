@@ -41,6 +41,11 @@ pub trait EngineHost: std::fmt::Debug + Send + Sync {
     /// Whether the engine could bind the port of the host.
     fn is_port_free(&self, port: PublishedPort) -> bool;
 
+    /// Whether the engine serves published ports with its userland proxy. The default is true.
+    fn has_userland_proxy(&self) -> bool {
+        true
+    }
+
     /// Returns the TCP sockets in the network namespace of a process, in the format of `/proc/net/tcp`. `None` if they are unknown.
     fn tcp_sockets(&self, process: u32) -> BoxFuture<'_, Option<String>> {
         let _ = process;
@@ -120,6 +125,14 @@ impl EngineHost for LocalHost {
             }
             Some(table)
         })
+    }
+
+    /// Docker's API does not report that setting. Without the proxy, Docker lets 127.0.0.1 be a client of its bridges.
+    fn has_userland_proxy(&self) -> bool {
+        let read =
+            |bridge| std::fs::read(format!("/proc/sys/net/ipv4/conf/{bridge}/route_localnet"));
+        !(["docker0", "docker_gwbridge"].into_iter().flat_map(read))
+            .any(|value| value.starts_with(b"1"))
     }
 
     fn is_port_free(&self, port: PublishedPort) -> bool {

@@ -48,7 +48,7 @@ pub(crate) enum ClusterLock {
     /// One member of a [group](crate::services::replacement::groups) is replaced at a time.
     #[display("group {_0}")]
     Group(String),
-    /// One unhealthy container of a service or a group is restarted at a time.
+    /// One container of a service or a group is restarted at a time.
     #[display("restart {_0}")]
     Restart(String),
     /// One task changes the [derived containers](crate::services::workloads) of this family.

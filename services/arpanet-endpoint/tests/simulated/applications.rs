@@ -142,7 +142,7 @@ async fn the_containers_of_a_stopped_engine_are_lost() {
         .await
         .unwrap();
     cluster.settle().await;
-    cluster.hosts[0].engine.state().power_off();
+    cluster.hosts[0].engine.state().stop(false);
     assert_eq!(counts(&cluster).await, "shop/web 0/1");
     cluster.hosts[0].engine.state().power_on();
     assert_eq!(counts(&cluster).await, "shop/web 1/1");

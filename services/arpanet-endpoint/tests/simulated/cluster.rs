@@ -201,7 +201,10 @@ impl SimulatedCluster {
         }))
         .unwrap();
         let mut state = ClusterState::from(details);
-        (state.applications, state.ingress) = (node.applications(), node.ingress());
+        (state.applications, state.ingress) = (
+            node.applications(),
+            [node.ingress(), node.published_ports()].concat(),
+        );
         state
             .problems()
             .into_iter()

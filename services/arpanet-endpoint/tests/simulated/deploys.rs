@@ -116,7 +116,7 @@ async fn a_broken_version_is_rolled_back_and_a_later_one_works() {
         (exits.restarting().scale(5), "has exited with code 3"),
         (
             with_check(web("2"), &["CMD", "exit", "1"]),
-            "within 2m (the label arpanet.update.timeout sets this time): its health check exits with code 1",
+            "within 3m (the label arpanet.update.timeout sets this time): its health check exits with code 1",
         ),
         (
             with_check(web("2"), &["CMD", "cat2"]).label("arpanet.update.timeout", "'5s'"),
@@ -341,7 +341,7 @@ async fn the_other_nodes_roll_back_after_the_loss_of_the_entry_node() {
     )
     .await;
     cluster.power_off(0).await;
-    sleep(Duration::from_secs(140)).await;
+    sleep(Duration::from_secs(200)).await;
     assert_eq!(containers(&cluster), running("1"));
 }
 
@@ -407,35 +407,6 @@ async fn a_successor_that_compose_has_not_renamed_is_removed() {
     assert_eq!(containers(&cluster), running("1"));
     cluster.docker(0).down(&[]).await.unwrap();
     assert_eq!(containers(&cluster), [""; 0]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn only_services_that_can_overlap_start_first() {
-    let single = || Service::stateless("web", 1);
-    for (service, starts_first) in [
-        (single(), false),
-        (single().label("arpanet.ingress", "80"), true),
-        (single().label("arpanet.update", " Start_First "), true),
-        (web("1").label("arpanet.update", "stop-first"), false),
-        (
-            Service::with_volume("web").label("arpanet.ingress", "80"),
-            false,
-        ),
-        (
-            web("1").set("Devices", json!([{"PathOnHost": "/dev/fuse"}])),
-            false,
-        ),
-    ] {
-        let (cluster, mut service) = (SimulatedCluster::start().await, [service]);
-        cluster.docker(0).up(&service).await.unwrap();
-        cluster.settle().await;
-        service[0].body["Cmd"] = json!(["exit 1"]);
-        assert_eq!(
-            cluster.docker(0).up(&service).await.is_err(),
-            starts_first,
-            "{service:?}"
-        );
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,7 @@
 //! The node on which a published port opens, and the containers to which it leads.
 
 use arpanet_core::ingress::{PortHolder, PublicPort};
+use arpanet_core::relocation::MoveGoal;
 use arpanet_testkit::engine::PROGRAM_PORT;
 use serde_json::{Value, json};
 
@@ -264,4 +265,49 @@ async fn ports_that_cannot_be_forwarded_tie_their_container() {
         .run(&with_volume.label("arpanet.home", "node-0-3"))
         .await
         .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_ports_of_a_lost_home_node_are_reported_until_another_node_takes_them() {
+    let mut cluster = SimulatedCluster::start().await;
+    cluster.docker(2).up(&[web("8080").on(1)]).await.unwrap();
+    let (node, home) = (cluster.hosts[2].address, cluster.hosts[0].address);
+    let is_listed = async |cluster: &SimulatedCluster| {
+        cluster.docker(1).project().await[0]["Ports"]
+            .to_string()
+            .contains("8080")
+    };
+    cluster.power_off(2).await;
+    cluster.settle().await;
+    assert!(
+        cluster
+            .status(0)
+            .await
+            .contains("is down. The ports are 8080/tcp of shop/web.")
+    );
+    cluster.node(0).forget(node).await.unwrap();
+    cluster.settle().await;
+    assert!(
+        cluster
+            .status(0)
+            .await
+            .contains("their home node 0.3 was removed")
+    );
+    assert!(!is_listed(&cluster).await);
+
+    let goal = |home| MoveGoal::Ports { node, home };
+    assert!(cluster.relocate(0, goal(Some(node)), false).await.is_err());
+    let report = cluster.relocate(0, goal(Some(home)), false).await.unwrap();
+    assert!(report.contains("8080/tcp"), "{report}");
+    cluster.settle().await;
+    assert_eq!(cluster.status(0).await, "");
+    assert!(
+        cluster
+            .world
+            .overlay(home)
+            .ingress_plan()
+            .published
+            .contains_key(&PublicPort::tcp(8080))
+    );
+    assert!(is_listed(&cluster).await);
 }

@@ -265,13 +265,14 @@ async fn nothing_returns_after_an_up_that_has_succeeded() {
     let (mut project, compose) = ([Spec::server("worker")], Compose::new(cluster, 0, false));
     let test = async {
         assert_comes_up(cluster, &compose, &project, 1).await;
-        project[0].flaw = Some(Flaw::Exits);
+        project[0].flaw = Some(Flaw::NeverReady);
         compose.up(&project, 3).await.unwrap();
+        wait(5).await;
         compose.docker.begin_compose_run();
         compose.docker.project().await;
         compose.docker.inspect("shop-worker-1").await.unwrap();
         wait(60).await;
-        assert_eq!(containers(cluster), ["shop-worker-1 3 restarting"]);
+        assert_eq!(containers(cluster), ["shop-worker-1 3 running"]);
     };
     with_programs(cluster, test).await;
 }

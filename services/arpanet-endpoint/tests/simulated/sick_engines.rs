@@ -187,11 +187,16 @@ async fn the_containers_of_a_stopped_engine_fail_over_on_request_unless_they_ser
         cluster.hosts[2].engine.state().stop(live_restore);
         wait(45).await;
         assert_eq!(cluster.names(&[0, 1]), before);
-        assert!(
-            cluster
-                .status(0)
-                .await
-                .contains("fails over after five grace periods")
+        let status = cluster.status(0).await;
+        assert_eq!(
+            status.contains("fails over after five grace periods"),
+            !live_restore,
+            "{status}"
+        );
+        assert_eq!(
+            status.contains("service shop/web"),
+            !live_restore,
+            "{status}"
         );
         wait(15).await;
         assert_eq!(cluster.names(&[0, 1]) == before, live_restore);

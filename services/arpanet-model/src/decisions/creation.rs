@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use arpanet_core::replacement::Suffix;
 use arpanet_core::{ErrorKind, NodeAddr, label};
 
-use super::duplicates;
 use super::fit::{ASSUMED_MEMORY_BYTES, Demands, Host};
 use super::overlap::Succession;
 use super::placed::{self, Creation, PlacedContainer};
@@ -15,8 +14,8 @@ use super::publication::Publication;
 use super::rewrite::Rewrite;
 use super::survey::Survey;
 use super::ties::Ties;
-use super::{ownership, workloads};
-use crate::docker::{ContainerKey, ContainerNameBuf, Settings, Volume, is_anonymous};
+use super::{duplicates, local_projects, ownership, workloads};
+use crate::docker::{ContainerKey, ContainerNameBuf, Settings, Volume, is_anonymous, labels};
 use crate::error::Result;
 use crate::model::{
     CopiedFiles, DataKind, Found, Generation, Order, Stamp, VolumeLocation, data_of, policy,
@@ -38,6 +37,8 @@ pub struct Plan {
     /// Whether all nodes must know its data or itself before the client continues. Otherwise, a failure of its host could hide that,
     /// and the next list of its project could lack it.
     pub is_announced: bool,
+    /// Whether the label `arpanet.update` would let it start before its predecessor stops.
+    pub could_start_first: bool,
     pub warnings: Vec<String>,
 }
 
@@ -45,6 +46,15 @@ impl Plan {
     /// Returns the container's name without the marks of a replacement.
     pub fn replica(&self) -> &str {
         &self.placed.name
+    }
+
+    /// Adds the end of a sentence about the container to the first warning, because Compose shows only that one.
+    pub fn add_warning(&mut self, clause: &str) {
+        let first = format!("{} {clause}", self.replica());
+        match self.warnings.first_mut() {
+            Some(earlier) => earlier.push_str(&format!(". It {clause}")),
+            None => self.warnings.push(first),
+        }
     }
 
     pub fn order(&self) -> Order {
@@ -66,6 +76,7 @@ pub fn plan(
     let request = &survey.request;
     check_predecessor(survey)?;
     ownership::check(survey)?;
+    let local_warning = local_projects::check(survey)?;
     check_no_second_writer(survey)?;
     let family = workloads::label_of_original(survey, key)?;
     let placed_containers = placed::with_creations(survey, creations);
@@ -128,12 +139,14 @@ pub fn plan(
 
     // Compose shows only one warning for each container, so the first one has all clauses.
     let mut clauses = Vec::new();
-    if survey.nodes.engines().count() > 1 && !ties.causes.is_empty() {
+    if let Some(warning) = local_warning {
+        clauses.push(warning);
+    } else if survey.nodes.engines().count() > 1 && !ties.causes.is_empty() {
         let causes = ties.causes.join(", and it ");
         clauses.push(format!("runs on {node_name}, because it {causes}"));
     }
     clauses.extend(ports.warnings.into_iter().chain(succession.warning));
-    clauses.extend(workloads::suggest_label(survey));
+    clauses.extend(warn_about_ignored_settings(survey));
     clauses.extend(warn_about_address(request));
     clauses.extend(warn_about_mounts(survey, node));
     clauses.extend(warn_about_memory(survey, &candidates, node));
@@ -162,6 +175,7 @@ pub fn plan(
             || has_new_data
             || request.workload().has_derived()
             || !request.project.is_empty(),
+        could_start_first: succession.could_start_first,
         warnings: warning.into_iter().chain(data_warning).collect(),
     })
 }
@@ -246,6 +260,41 @@ fn suggest_group(
     (others >= 2 && is_last && is_useful).then(|| {
         format!("has the image of {others} other services with their own volumes; if they replicate each other, the label {name}=NAME keeps them on different hosts, and replaces them one at a time")
     })
+}
+
+/// Compose sends these settings of `deploy` to no engine, so only its file has them.
+fn warn_about_ignored_settings(survey: &Survey) -> Vec<String> {
+    let all_labels = survey.request.labels();
+    let service = all_labels.get(labels::SERVICE);
+    let keys = survey
+        .files
+        .ignored_settings
+        .get(service)
+        .filter(|_| !all_labels.is_command());
+    Vec::from_iter(keys.into_iter().flatten().filter_map(|key| {
+        let (effect, name, remedy) = match key.as_str() {
+            "mode" => (
+                "runs on only one host",
+                label::MODE,
+                "=global runs it on each",
+            ),
+            "placement" => ("can run on any node", label::NODE, " selects its nodes"),
+            "update_config" => (
+                "has the default order of a deploy",
+                label::UPDATE,
+                " sets that order",
+            ),
+            "rollback_config" => (
+                "is rolled back in the order of its deploy",
+                label::UPDATE,
+                " sets that order",
+            ),
+            _ => return None,
+        };
+        let warning =
+            || format!("{effect}, because Compose ignores deploy.{key}; the label {name}{remedy}");
+        (!all_labels.is_set(name)).then(warning)
+    }))
 }
 
 fn warn_about_memory(survey: &Survey, candidates: &[Candidate], node: NodeAddr) -> Option<String> {

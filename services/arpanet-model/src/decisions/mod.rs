@@ -18,6 +18,7 @@
 pub mod creation;
 pub mod duplicates;
 pub mod fit;
+mod local_projects;
 pub mod moves;
 pub mod overlap;
 pub mod ownership;

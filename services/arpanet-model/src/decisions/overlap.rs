@@ -1,16 +1,21 @@
 //! The one rule for whether a container starts before its predecessor stops. Deploys and moves both use it.
 
+use std::collections::BTreeSet;
+
+use arpanet_core::ingress::PublicPort;
 use arpanet_core::label;
 use arpanet_core::replacement::MAX_NAME_LENGTH;
+use serde_json::json;
 
 use super::publication::Publication;
 use super::survey::Survey;
-use crate::docker::{Container, Labels, Settings, Status, labels};
+use crate::docker::{Binding, Container, Labels, Settings, Status, labels};
 use crate::error::{Error, Result};
-use crate::model::Workload;
+
 use crate::model::{
     AnyContainer, Capability, ContainerSummary, DISPOSABLE_HINT, Data, DataKind, Defect,
-    Dependencies, Generation, Order, Place, ServiceId, data_of, policy,
+    Dependencies, Generation, Order, OriginalRequest, Place, ServiceId, Workload, data_of, policy,
+    routing_version,
 };
 
 /// Everything of a container that its successor could collide with.
@@ -58,7 +63,7 @@ pub fn name_obstacle(name: &str) -> Option<String> {
         .then(|| format!("its name has more than {MAX_NAME_LENGTH} characters"))
 }
 
-/// Returns whether the labels of a container request that it starts first. With `None`, it does so if its service has several replicas.
+/// Returns whether the labels of a container request that it starts first. With `None`, that depends on its replicas and its clients.
 pub fn requested_order(labels: Labels<'_>) -> Option<bool> {
     let default = (labels.is_set(label::INGRESS) || labels.is_applied()).then_some(true);
     policy::starts_first(labels).ok().flatten().or(default)
@@ -71,6 +76,8 @@ pub(super) struct Succession {
     pub(super) generation: Option<Generation>,
     /// The end of a sentence about the container.
     pub(super) warning: Option<String>,
+    /// Whether it stops first only because it is the single replica of a service that can be a scheduler.
+    pub(super) could_start_first: bool,
 }
 
 impl Succession {
@@ -96,8 +103,11 @@ impl Succession {
                 serving.extend((known.is_serving() && is_reachable).then_some(known));
             }
         }
+        let prefers_overlap =
+            requested_order(labels).unwrap_or(replicas > 1 || serves_clients(survey));
+        let port_conflict = port_conflict(survey);
         if survey.request.is_from_api() {
-            let starts_first = may_overlap && requested_order(labels).unwrap_or(replicas > 1);
+            let starts_first = may_overlap && prefers_overlap && port_conflict.is_none();
             return Ok(Self::of_apply(survey, &members, starts_first));
         }
         let is_same_version = |other: &&ContainerSummary| {
@@ -105,7 +115,9 @@ impl Succession {
             is_same(labels::CONFIG_HASH) && is_same(labels::IMAGE)
         };
         let has_predecessor = serving.iter().any(|other| other.name == name);
-        let is_new_version = has_predecessor || !serving.iter().all(is_same_version);
+        // A proxy would send requests to a further replica before that listens.
+        let is_routed = routing_version(labels).is_some() && !serving.is_empty();
+        let needs_trial = has_predecessor || is_routed || !serving.iter().all(is_same_version);
         // The other replicas of the same command can exist already, and the container then joins their generation.
         let numbers = members.iter().map(|member| {
             let is_waiting =
@@ -114,18 +126,25 @@ impl Succession {
             number.saturating_add((!is_waiting || !is_same_version(member)).into())
         });
         let number = numbers.max().unwrap_or_default();
-        if !may_overlap || !is_new_version || !requested_order(labels).unwrap_or(replicas > 1) {
-            return Ok(Self::in_turn(survey, number));
+        if !may_overlap || !needs_trial || !prefers_overlap {
+            let is_default = requested_order(labels).is_none() && !survey.request.is_in_group();
+            return Ok(Self {
+                could_start_first: may_overlap && has_predecessor && is_default,
+                ..Self::in_turn(survey, number)
+            });
         }
         let outdated = (survey.nodes.iter()).find(|node| node.is(|info| !info.replaces_containers));
         let cause =
             outdated.map(|node| format!("{} has an earlier version of arpanet2", node.name));
-        if let Some(cause) = cause.or_else(|| serving.into_iter().find_map(obstacle_of_earlier)) {
+        if let Some(cause) = cause
+            .or(port_conflict)
+            .or_else(|| serving.into_iter().find_map(obstacle_of_earlier))
+        {
             let warning = has_predecessor
                 .then(|| format!("stops before its successor starts, because {cause}"));
             return Ok(Self {
-                generation: None,
                 warning,
+                ..Self::default()
             });
         }
         let order = match has_predecessor {
@@ -134,7 +153,7 @@ impl Succession {
         };
         Ok(Self {
             generation: Some(Generation { number, order }),
-            warning: None,
+            ..Self::default()
         })
     }
 
@@ -166,6 +185,7 @@ impl Succession {
             warning: cause.map(|cause| {
                 format!("stops together with the other members of its group, because {cause}")
             }),
+            ..Self::default()
         }
     }
 
@@ -177,8 +197,8 @@ impl Succession {
             format!("has {label}={order}, which concerns only its moves; to replace it without a failed request, use Compose or POST /v1/deployments")
         });
         Self {
-            generation: None,
             warning,
+            ..Self::default()
         }
     }
 
@@ -203,7 +223,7 @@ impl Succession {
         let generations = earlier.filter_map(|member| member.generation());
         Self {
             generation: Some(Generation::after(generations, order)),
-            warning: None,
+            ..Self::default()
         }
     }
 }
@@ -234,6 +254,53 @@ fn may_overlap(survey: &Survey, ports: &Publication<'_>) -> Result<bool> {
         Some(DataKind::Anonymous) => error.with_hint(DISPOSABLE_HINT),
         _ => error.with_hint(format!("remove the label, or use {}", policy::STOP_FIRST)),
     })
+}
+
+/// Whether a container has published ports or a route in a proxy. It is then a server, and no scheduler that must run only once.
+///
+/// That does not count if it gives up a port of its predecessor, because another service of the same command can need that port.
+fn serves_clients(survey: &Survey) -> bool {
+    let request = &survey.request;
+    let earlier = survey
+        .live_predecessor()
+        .map(|(_, old)| fixed_ports(old.labels()));
+    (!request.ports.is_empty() || routing_version(request.labels()).is_some())
+        && earlier.is_none_or(|ports| ports.is_subset(&request.ports.fixed()))
+}
+
+/// Returns the public ports of an existing container, without the random ones.
+fn fixed_ports(labels: Labels<'_>) -> BTreeSet<PublicPort> {
+    let requested = json!({"HostConfig": {"PortBindings": OriginalRequest::of(labels).ports}});
+    let bindings = Settings { json: requested }.bindings();
+    let ingress = labels
+        .public_ports()
+        .ingress
+        .into_iter()
+        .map(|port| port.public());
+    ingress
+        .chain(labels.bound_ports())
+        .chain(bindings.iter().filter_map(Binding::public))
+        .collect()
+}
+
+/// Returns why a container cannot share a port with its predecessor. Nodes allow that only within one service and one network.
+fn port_conflict(survey: &Survey) -> Option<String> {
+    let (request, (_, old)) = (&survey.request, survey.live_predecessor()?);
+    let port = *(&fixed_ports(old.labels()) & &request.ports.fixed()).first()?;
+    let (earlier, networks) = (old.settings().networks(), &request.dependencies.networks);
+    let has_other_label = |name| old.labels().setting(name) != request.labels().setting(name);
+    let change = if has_other_label(label::SERVICE) {
+        format!("the label {}", label::SERVICE)
+    } else if !networks.iter().any(|name| earlier.contains(name))
+        && (!networks.is_empty() || !earlier.is_empty() || has_other_label(label::NET))
+    {
+        "its networks".to_owned()
+    } else {
+        return None;
+    };
+    Some(format!(
+        "the two cannot share the port {port} after a change of {change}"
+    ))
 }
 
 /// Returns why a running container cannot stay beside one of a later version.

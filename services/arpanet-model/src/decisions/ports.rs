@@ -126,6 +126,14 @@ impl RequestedPorts {
         self.bindings.is_empty() && !self.publishes_all
     }
 
+    /// Returns its ports of ingress and its published ones, without the random ones.
+    pub(super) fn fixed(&self) -> BTreeSet<PublicPort> {
+        let published = self.bindings.iter().filter_map(Binding::public);
+        published
+            .chain(self.ingress.iter().map(|port| port.public()))
+            .collect()
+    }
+
     /// Whether ingress serves a binding. One at an address would become public, so it does not count.
     pub(super) fn is_for_ingress(&self, binding: &Binding) -> bool {
         let is_listed = |port| self.ingress.iter().any(|listed| listed.public() == port);

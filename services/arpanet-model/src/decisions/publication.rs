@@ -109,8 +109,13 @@ impl<'a> Publication<'a> {
             other.config_hash == request.config_hash() && request.predecessor.is_none()
         };
         let exclusive = (sharing.clone()).find(|other| !other.shares_ports && stays(other));
+        let has_proxy = !self
+            .survey
+            .nodes
+            .info(node)
+            .is_some_and(|info| info.lacks_userland_proxy);
         let is_bound = self.engine_feature.is_some()
-            || (node == self.home && !starts_first && sharing.next().is_none());
+            || (node == self.home && !starts_first && has_proxy && sharing.next().is_none());
         let mut published = HomePorts::new(self.home, Vec::new(), BTreeSet::new());
         let taken = self
             .placed_containers

@@ -67,16 +67,6 @@ pub(super) fn label_of_original(survey: &Survey, key: &ContainerKey) -> Result<S
     Err(Error::invalid(message).with_hint(hint))
 }
 
-/// Compose does not send `deploy.mode`, so only its file has it.
-pub(super) fn suggest_label(survey: &Survey) -> Option<String> {
-    let all_labels = survey.request.labels();
-    let service = all_labels.get(labels::SERVICE);
-    let is_ignored = survey.files.with_ignored_mode.contains(service)
-        && !all_labels.is_set(label::MODE)
-        && !all_labels.is_command();
-    is_ignored.then(|| format!("runs on only one host, because Compose ignores deploy.mode; the label {}=global runs it on each", label::MODE))
-}
-
 /// Returns the name of a new copy on the node with this name and address.
 pub fn name_of_copy(original: &ContainerName, node: &str, address: NodeAddr) -> ContainerNameBuf {
     let name = Some(format!("{original}.{node}")).filter(|name| name.len() <= MAX_NAME_LENGTH);

@@ -252,6 +252,6 @@ impl Container {
 }
 
 /// Whether a network mode is the name of a network that a user has created.
-pub(super) fn is_user_network(mode: &str) -> bool {
+pub fn is_user_network(mode: &str) -> bool {
     !BUILT_IN_MODES.contains(&mode) && !mode.contains(':')
 }

@@ -213,6 +213,11 @@ impl<'a> Labels<'a> {
         ContainerKey::new(self.get(ID))
     }
 
+    /// Same as [`key`](Self::key), with the container's id in place of a missing label.
+    pub fn key_or(self, id: &'a str) -> &'a ContainerKey {
+        ContainerKey::new(if self.has(ID) { self.get(ID) } else { id })
+    }
+
     /// Iterates over the keys in [`SIDECARS`].
     pub fn sidecars(self) -> impl Iterator<Item = &'a ContainerKey> {
         let keys = self.get(SIDECARS).split(',');

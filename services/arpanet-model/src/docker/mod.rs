@@ -11,7 +11,7 @@ mod settings;
 mod version;
 mod volume;
 
-pub use self::container::{Container, Status};
+pub use self::container::{Container, Status, is_user_network};
 pub use self::ids::{
     ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf, ContainerName, ContainerNameBuf,
 };

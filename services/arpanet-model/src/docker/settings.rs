@@ -122,6 +122,12 @@ impl Settings {
         Duration::from_nanos(nanoseconds.unwrap_or_default())
     }
 
+    /// Returns the number of failed checks after which the engine calls the container unhealthy, or `None` for Docker's default.
+    pub fn check_retries(&self) -> Option<u32> {
+        let retries = self.json.field("Healthcheck").field("Retries").as_u64()?;
+        (retries > 0).then(|| retries.try_into().unwrap_or(u32::MAX))
+    }
+
     /// Returns the command of the engine's health check.
     pub fn check_command(&self) -> Option<Vec<&str>> {
         let mut words = self.json.field("Healthcheck").field("Test").texts();

@@ -76,8 +76,10 @@ pub struct ProjectFiles {
     pub mounts: BTreeMap<String, Readiness>,
     /// Whether a container with a volume of the project can need the entry node.
     pub ties_volumes: bool,
-    /// The services with a `deploy.mode` that Compose ignores.
-    pub with_ignored_mode: BTreeSet<String>,
+    /// The keys below `deploy` that Compose ignores, by the names of their services.
+    pub ignored_settings: BTreeMap<String, BTreeSet<String>>,
+    /// A service whose replicas must share a fixed port.
+    pub shares_port: Option<String>,
 }
 
 /// The property that an earlier use of a path shares with a new container. The closest relation is first.

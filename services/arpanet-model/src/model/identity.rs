@@ -191,10 +191,7 @@ pub trait AnyContainer {
 
     /// Returns the value of [`labels::ID`], which outlasts a restoration, or the id of a container that no endpoint has created.
     fn key(&self) -> &ContainerKey {
-        match self.is_placed() {
-            true => self.labels().key(),
-            false => ContainerKey::new(self.id()),
-        }
+        self.labels().key_or(self.id())
     }
 
     /// Returns its name without the marks of a replacement.
@@ -217,6 +214,11 @@ pub trait AnyContainer {
 
     fn workload(&self) -> Workload {
         Workload::of(self.labels())
+    }
+
+    /// See [`routing_version`](super::routing_version).
+    fn routing_version(&self) -> Option<u64> {
+        super::routing_version(self.labels())
     }
 
     /// Returns the time in its key, in nanoseconds since 1970, or else 0.
@@ -259,6 +261,14 @@ pub trait AnyContainer {
             Some((_, family)) => family.to_owned(),
             None => self.unit().to_string(),
         }
+    }
+
+    /// Returns the name of the containers that restart one at a time: those of its group, or else of its service.
+    fn peers(&self) -> String {
+        let service = || ServiceId::of(self.name(), self.labels()).to_string();
+        self.labels()
+            .membership()
+            .map_or_else(service, str::to_owned)
     }
 
     /// Returns the containers that are replaced and rolled back together with it. Outside of a project, each name is on its own,

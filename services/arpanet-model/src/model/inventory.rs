@@ -113,6 +113,9 @@ pub struct EngineInfo {
     /// Whether the node's overlay forwards published ports, and its containers can receive them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forwards_ports: bool,
+    /// Whether the engine has `userland-proxy: false`. Containers then cannot reach the ports that it binds for other ones.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lacks_userland_proxy: bool,
     /// Whether the node's overlay redirects the addresses of a container to its successor.
     #[serde(default, skip_serializing_if = "is_default")]
     pub replaces_containers: bool,

@@ -14,6 +14,7 @@ mod lost;
 mod member;
 mod node;
 pub mod policy;
+mod routing;
 mod stamp;
 mod summary;
 mod ties;
@@ -41,6 +42,7 @@ pub use self::inventory::{
 pub use self::lost::{Found, LostContainer};
 pub use self::member::{Generation, Member, Order};
 pub use self::node::{Link, LinkState, Node, Nodes};
+pub use self::routing::routing_version;
 pub use self::stamp::{OriginalRequest, Stamp, published_label};
 pub use self::summary::{ContainerSummary, Details, Protection};
 pub use self::ties::{Dependencies, Pull, means};

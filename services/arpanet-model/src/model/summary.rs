@@ -44,6 +44,15 @@ pub struct Details {
     /// Whether a command has ended its last run, through an endpoint or on its engine's own socket.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped_by_command: bool,
+    /// Whether it gets no new requests, as before a stop.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_drained: bool,
+    /// Whether Compose has started it on its engine's own socket, in a network that only this engine has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_local: bool,
+    /// See [`routing_version`](super::routing_version).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub routing: Option<u64>,
     /// The list is cut if it would not fit into a record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<Data>,
@@ -87,6 +96,10 @@ impl AnyContainer for ContainerSummary {
 
     fn is_running(&self) -> bool {
         self.is_running
+    }
+
+    fn routing_version(&self) -> Option<u64> {
+        self.details.as_ref()?.routing
     }
 }
 
@@ -162,6 +175,17 @@ impl ContainerSummary {
 
     pub fn has_data(&self, kind: DataKind, name: &str) -> bool {
         self.data_of_kind(kind).any(|own| own == name)
+    }
+
+    /// See [`Details::is_drained`].
+    pub fn is_drained(&self) -> bool {
+        (self.details.as_ref()).is_some_and(|details| details.is_drained)
+    }
+
+    /// Returns its project if it runs, and [is local](Details::is_local).
+    pub fn local_project(&self) -> Option<&str> {
+        let is_local = self.details.as_ref()?.is_local && self.is_running;
+        is_local.then(|| self.labels().get(labels::PROJECT))
     }
 
     /// See [`Details::is_stopped_by_command`].

@@ -1,13 +1,15 @@
-//! Decides which containers of a replica a client sees while the replica has several, without I/O.
+//! Decides which containers a client sees during a deploy or a stop, without I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::replacement::Suffix;
+use hyper::header::USER_AGENT;
 use serde_json::{Value, json};
 
+use super::Client;
 use crate::docker::{Container, ContainerIdBuf, ContainerName, Json, Status, labels};
 use crate::model::{AnyContainer, Place};
-use crate::transport::{Filters, Nodes};
+use crate::transport::{Filters, Nodes, Request};
 
 /// The kind of client that has requested a list of containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,25 +18,44 @@ pub(crate) enum Viewer {
     Compose,
     /// A client that asks for an id or a name. It gets all containers.
     Searcher,
-    /// A proxy or a person. It gets a running container only if that container should receive
-    /// requests.
-    Other,
+    /// The programs `docker` and Compose otherwise. They get a running container only if that has the traffic of its replica.
+    Person,
+    /// Any other client, which can be a proxy. It also lacks the [`withheld`] containers.
+    Tool,
 }
 
 impl Viewer {
-    pub(crate) fn of(filters: &Filters, has_all: bool) -> Self {
+    pub(crate) fn of(request: &Request, filters: &Filters, has_all: bool) -> Self {
+        let agent = request
+            .headers
+            .get(USER_AGENT)
+            .and_then(|value| value.to_str().ok());
+        // Other programs, such as Dozzle, put their own name in the place of the version.
+        let version = agent.and_then(|agent| agent.strip_prefix("Docker-Client/"));
+        let is_docker =
+            version.is_some_and(|text| text.starts_with(|letter: char| letter.is_ascii_digit()));
         let mut label_filters = filters.get("label").iter();
         if has_all && label_filters.any(|label| label.starts_with(labels::PROJECT)) {
             Self::Compose
-        } else if filters.get("id").is_empty() && filters.get("name").is_empty() {
-            Self::Other
-        } else {
+        } else if !filters.get("id").is_empty() || !filters.get("name").is_empty() {
             Self::Searcher
+        } else if is_docker || Client::of(request).is_compose() {
+            Self::Person
+        } else {
+            Self::Tool
         }
     }
 
     /// Removes the containers of a list that the client must not see.
-    pub(crate) fn apply(self, all: &mut Vec<Container>) {
+    pub(crate) fn apply(self, nodes: &Nodes, all: &mut Vec<Container>) {
+        self.select_from_replicas(all);
+        if self == Self::Tool {
+            let withheld = withheld(nodes, all.iter());
+            all.retain(|listed| !withheld.contains(listed.id()));
+        }
+    }
+
+    fn select_from_replicas(self, all: &mut Vec<Container>) {
         // Compose would take derived containers for surplus replicas.
         all.retain(|listed| self != Self::Compose || !listed.workload().is_derived());
         if self == Self::Searcher || all.iter().all(|listed| listed.place() == Place::Current) {
@@ -89,20 +110,75 @@ pub(crate) fn replaced_containers(nodes: &Nodes) -> BTreeSet<ContainerIdBuf> {
     replaced.map(|known| known.id.clone()).collect()
 }
 
-/// If `event` reports that a successor has got the replica's name, returns a further event that
-/// makes a proxy list the containers again.
-pub(crate) fn handover_event(event: &Value) -> Option<Value> {
-    let attributes = &event["Actor"]["Attributes"];
-    let earlier = Suffix::split(attributes["oldName"].text().trim_start_matches('/'));
-    (earlier == (attributes["name"].text(), Some(Suffix::Next))).then(|| {
-        let mut event = event.clone();
-        event["Action"] = HEALTHY.into();
-        if let Some(status) = event.get_mut("status") {
-            *status = HEALTHY.into();
+/// Returns the ids of the containers to which a proxy must send no requests: drained ones, and those with other routes than their service.
+///
+/// Traefik drops a route that two containers define differently. So during a deploy, it gets only the version with the most replicas.
+pub(crate) fn withheld<'a, C: AnyContainer + 'a>(
+    nodes: &Nodes,
+    all: impl Iterator<Item = &'a C>,
+) -> BTreeSet<ContainerIdBuf> {
+    let drained = nodes
+        .containers()
+        .filter(|known| known.is_drained() && known.is_running);
+    let mut ids = BTreeSet::from_iter(drained.map(|known| known.id.clone()));
+    let mut services = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
+    for container in all {
+        if let Some(version) = container.routing_version()
+            && let Some(service) = container.managed_service()
+        {
+            services
+                .entry(service)
+                .or_default()
+                .entry(version)
+                .or_default()
+                .push(container);
         }
-        event
-    })
+    }
+    for versions in services.into_values().filter(|versions| versions.len() > 1) {
+        let mut versions = Vec::from_iter(versions.into_values());
+        versions.sort_by_key(|containers| {
+            let serves = |own: &&&C| {
+                own.is_running() && !own.place().is_retired() && !ids.contains(own.id())
+            };
+            (
+                containers.iter().filter(serves).count(),
+                containers.iter().map(|own| own.placed_at()).max(),
+            )
+        });
+        versions.pop();
+        ids.extend(
+            versions
+                .into_iter()
+                .flatten()
+                .map(|container| container.id().to_owned()),
+        );
+    }
+    ids
 }
 
-/// The action of a [`handover_event`].
+/// If `event` reports that a successor has got the replica's name, returns further events that announce it. Lists have lacked it until now.
+///
+/// Proxies list the containers again after either event, but Dozzle only after a start. Compose has seen the real start.
+pub(crate) fn handover_events(event: &Value, viewer: Viewer) -> Vec<Value> {
+    let attributes = &event["Actor"]["Attributes"];
+    let earlier = Suffix::split(attributes["oldName"].text().trim_start_matches('/'));
+    let actions: &[&str] = match viewer {
+        _ if earlier != (attributes["name"].text(), Some(Suffix::Next)) => &[],
+        Viewer::Tool => &[START, HEALTHY],
+        _ => &[HEALTHY],
+    };
+    Vec::from_iter(actions.iter().map(|&action| {
+        let mut event = event.clone();
+        event["Action"] = action.into();
+        if let Some(status) = event.get_mut("status") {
+            *status = action.into();
+        }
+        event
+    }))
+}
+
+pub(crate) const START: &str = "start";
+/// The action for a container that has become [`withheld`]. Proxies list the containers again after each `health_status`.
+pub(crate) const WITHDRAWN: &str = "health_status: withdrawn";
+
 pub(crate) const HEALTHY: &str = "health_status: healthy";

@@ -2,17 +2,20 @@
 
 use std::sync::Arc;
 
+use arpanet_core::label;
 use serde_json::Value;
 
 use crate::api::networks::ids;
 use crate::api::{Client, DockerApi, compose};
+use crate::decisions::creation::Plan;
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Json, Labels, Settings, add_report};
 use crate::error::Result;
-use crate::model::ServiceId;
+use crate::model::{ServiceId, policy};
 use crate::services::creation;
+use crate::services::replacement::sockets::ListListeners;
 use crate::services::revisions::recorder;
-use crate::transport::Parameters;
+use crate::transport::{Parameters, Site};
 
 /// Returns the response of the engine, with the id and all warnings.
 pub(crate) async fn create(
@@ -60,7 +63,13 @@ async fn create_in_turn(
     } else if step.is_some() && predecessor.is_some() {
         recorder::catch_up(&api.services, &ServiceId::of(&name, request.labels())).await;
     }
-    let created = creation::create(&api.services, request).await?;
+    let mut created = creation::create(&api.services, request).await?;
+    if let Some(id) = predecessor
+        .as_deref()
+        .filter(|_| created.plan.could_start_first)
+    {
+        suggest_start_first(site, &mut created.plan, id).await;
+    }
     if let Some(step) = step {
         step.note_creation(&created, predecessor).await;
     }
@@ -69,4 +78,25 @@ async fn create_in_turn(
         add_report(response.field_mut("Warnings"), created.plan.warnings.into());
     }
     Ok(response)
+}
+
+/// Adds a warning if the predecessor of a container that stops first has clients which the gap can affect.
+async fn suggest_start_first(site: &Site, plan: &mut Plan, predecessor: &str) {
+    let nodes = site.nodes();
+    let old = nodes
+        .containers()
+        .find(|known| known.id.starts_with(predecessor));
+    if let Some((node, old)) = old.and_then(|old| nodes.container(&old.id))
+        && let Some(engine) = &node.engine
+        && let Some(port) = engine
+            .ask(ListListeners::with(&old.id))
+            .await
+            .unwrap_or_default()
+            .first()
+    {
+        let (name, order) = (label::UPDATE, policy::START_FIRST);
+        plan.add_warning(&format!(
+            "is stopped before its successor starts, so its port {port} closes for a moment; if two of it may run at once, the label {name}={order} avoids that"
+        ));
+    }
 }

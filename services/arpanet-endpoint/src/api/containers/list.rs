@@ -104,7 +104,7 @@ fn status_of(nodes: &Nodes, listed: &Container) -> String {
             .is_some_and(|(_, known)| known.state() == ServingState::Running)
     };
     let status = listed.json["Status"].text();
-    match listed.has_health("starting") && listed.generation().is_some() && is_ready() {
+    match listed.has_health("starting") && listed.is_placed() && is_ready() {
         true => status.replace("(health: starting)", "(healthy)"),
         false => status.to_owned(),
     }
@@ -155,7 +155,7 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     let limit = request.query.get("limit").parse().ok();
     let limit = limit.filter(|limit| *limit > 0);
     let (mut filters, has_all) = (request.query.filters(), request.query.is_true("all"));
-    let (count, viewer) = (filters.0.len(), Viewer::of(&filters, has_all));
+    let (count, viewer) = (filters.0.len(), Viewer::of(&request, &filters, has_all));
     let client = Client::of(&request);
     if let Some(project) =
         command::project_of(&filters).filter(|_| viewer == Viewer::Compose || client.is_compose())
@@ -265,7 +265,7 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     }
     containers.sort_by_key(|(rank, _)| Reverse(*rank));
     let mut containers = Vec::from_iter(containers.into_iter().map(|(_, container)| container));
-    viewer.apply(&mut containers);
+    viewer.apply(&nodes, &mut containers);
     containers.truncate(limit.unwrap_or(usize::MAX));
     let listed = containers.into_iter().map(|container| container.json);
     Ok(response::ok(&listed.collect()))

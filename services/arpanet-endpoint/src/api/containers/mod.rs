@@ -34,7 +34,7 @@ use crate::services::start::Inspected;
 use crate::services::workloads;
 use crate::transport::{
     ClusterLock, Engine, Parameters, RETRY_INTERVAL, RemovalOptions, Reply, Request, Response,
-    Site, can_be_race, proxy, response,
+    Site, Verb, can_be_race, proxy, response,
 };
 
 /// The actions that an engine accepts only with `POST`. The endpoint applies some of them itself.
@@ -267,7 +267,7 @@ async fn call_live(
             site.complete(deploy).await.map(|()| response::done())
         }
         "restart" => {
-            let change = live.restart(&parameters).await?;
+            let change = live.end_run(Verb::Restart, &parameters).await?;
             inventories
                 .note_run_state(&container, RunState::Running)
                 .await;
@@ -306,7 +306,7 @@ async fn call_live(
             {
                 return Ok(response::done());
             }
-            Ok(live.stop(&parameters).await?.into_response())
+            Ok(live.end_run(Verb::Stop, &parameters).await?.into_response())
         }
         "rename" => {
             let name = ContainerName::new(request.query.get("name").trim_start_matches('/'));
@@ -355,7 +355,7 @@ async fn call_live(
 async fn present(site: &Site, engine: &Engine, container: Container, request: &Request) -> Value {
     let mut json = container.json.clone();
     if container.has_health("starting")
-        && container.generation().is_some()
+        && container.is_placed()
         && engine.ask(IsMarkedReady::with(container.id())).await == Ok(true)
     {
         json["State"]["Health"]["Status"] = "healthy".into();

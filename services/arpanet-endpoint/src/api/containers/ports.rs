@@ -14,8 +14,8 @@ use crate::transport::{Filters, Site};
 #[derive(Debug)]
 pub(crate) struct PortDisplay<'a> {
     site: &'a Site,
-    /// The ports that a container requests but does not get, because another service has them. Each
-    /// entry has the container's node and name.
+    /// The ports that a container requests but does not get, because another service has them, or their home node
+    /// was removed. Each entry has the container's node and name.
     lost: BTreeSet<(NodeAddr, String, PublicPort)>,
 }
 
@@ -26,7 +26,21 @@ const fn protocol(port: IngressPort) -> &'static str {
 impl<'a> PortDisplay<'a> {
     pub(crate) fn new(site: &'a Site) -> Self {
         let mut lost = BTreeSet::new();
-        for status in [site.cluster.ingress(), site.cluster.published_ports()].concat() {
+        let (ingress, nodes) = (site.cluster.ingress(), site.nodes());
+        let published = site.cluster.published_ports();
+        for status in &published {
+            if status.home.is_some_and(|home| !nodes.has(home))
+                && ingress.iter().all(|other| other.port != status.port)
+            {
+                lost.extend(
+                    status
+                        .instances
+                        .iter()
+                        .map(|own| (own.node, own.container.to_string(), status.port)),
+                );
+            }
+        }
+        for status in [ingress, published].concat() {
             for problem in status.problems {
                 if let Some(container) = problem.container {
                     lost.insert((problem.node, container.to_string(), status.port));

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use self::view::EventView;
-use super::compose::view::handover_event;
+use super::compose::view::{START, Viewer, WITHDRAWN, handover_events, withheld};
 use super::containers::lost;
 use crate::docker::{Container, Json, labels};
 use crate::error::{Fault, Optional, Result};
@@ -22,7 +22,7 @@ use crate::inventory::Inventories;
 use crate::model::Defect;
 use crate::transport::history::{self, now, timestamp};
 use crate::transport::response::{self, json_line};
-use crate::transport::{BodySender, Engine, JsonLines, RETRY_INTERVAL, Request, Response};
+use crate::transport::{BodySender, Engine, JsonLines, Nodes, RETRY_INTERVAL, Request, Response};
 
 /// If an engine is unreachable for longer than this, its containers are reported as ended.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,7 +33,7 @@ pub(crate) async fn stream(
     mut request: Request,
 ) -> Result<Response> {
     let site = &inventories.site;
-    let view = EventView::new(site, &mut request.query);
+    let view = EventView::new(site, &mut request);
     let (mut changes, nodes) = (site.nodes.subscribe(), site.nodes());
     let (since, open) = (now(), |engine: &'_ Engine| {
         let (engine, request) = (engine.clone(), request.head());
@@ -79,6 +79,9 @@ pub(crate) async fn stream(
                     subscription.follow(node, opened).await;
                 });
                 followed.insert(node);
+            }
+            if subscription.view.viewer == Viewer::Tool {
+                followers.spawn_boxed(Arc::clone(&subscription).follow_withheld());
             }
             loop {
                 let nodes = subscription.inventories.site.nodes();
@@ -154,6 +157,40 @@ impl Subscription {
         }
     }
 
+    /// Reports the running containers that leave the client's lists, or return to them. No engine has an event for that.
+    async fn follow_withheld(self: Arc<Self>) {
+        let mut changes = self.inventories.site.nodes.subscribe();
+        let find = |nodes: &Nodes| {
+            let mut ids = withheld(nodes, nodes.containers().filter(|known| known.is_serving()));
+            ids.retain(|id| {
+                nodes
+                    .container(id)
+                    .is_some_and(|(_, known)| known.is_serving())
+            });
+            ids
+        };
+        let mut earlier = find(&self.inventories.site.nodes());
+        while changes.changed().await.is_ok() {
+            let nodes = self.inventories.site.nodes();
+            let current = find(&nodes);
+            for id in current.symmetric_difference(&earlier) {
+                if let Some((node, _)) = nodes.container(id).filter(|(_, known)| known.is_serving())
+                    && let Some(engine) = &node.engine
+                    && let Ok(inspected) = engine.inspect(id).await
+                {
+                    let action = if current.contains(id) {
+                        WITHDRAWN
+                    } else {
+                        START
+                    };
+                    self.synthesize(action, node.address, &node.name, &inspected)
+                        .await;
+                }
+            }
+            earlier = current;
+        }
+    }
+
     /// Subscribes to the events of a node again, and retries until its engine responds. Returns
     /// `None` while the node is down.
     async fn reopen(&self, node: NodeAddr, since: &str) -> Option<(Engine, JsonLines)> {
@@ -209,7 +246,9 @@ impl Subscription {
         let (name, filters) = (container.name().as_str(), &self.view.filters);
         let is_selected = filters.has_only(&["type", "event", "container", "image", "label"])
             && filters.allows("type", |kind| kind == "container")
-            && filters.allows("event", |event| event == action)
+            && filters.allows("event", |event| {
+                [action, action.split(':').next().unwrap_or(action)].contains(&event)
+            })
             && filters.allows("container", |text| id.starts_with(text) || name == text)
             && filters.allows("image", |text| image.starts_with(text))
             && filters.allows_labels(container.labels().0);
@@ -232,7 +271,7 @@ impl Subscription {
     }
 
     async fn send(&self, node: NodeAddr, node_name: &str, event: Value) {
-        let handover = handover_event(&event);
+        let handover = handover_events(&event, self.view.viewer);
         for event in [event].into_iter().chain(handover) {
             if let Some(mut event) = self.view.present(&self.inventories.site, node, event).await {
                 let attributes = event.field_mut("Actor").field_mut("Attributes");

@@ -9,14 +9,14 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::api::compose::view::{HEALTHY, Viewer, replaced_containers};
+use crate::api::compose::view::{HEALTHY, START, Viewer, replaced_containers};
 use crate::api::containers::original;
 use crate::api::networks::{drivers, ids};
 use crate::docker::{
     ContainerId, ContainerIdBuf, Json, Labels, NETWORK_DRIVER, PENDING_SUFFIX, labels,
 };
 use crate::transport::history::{now, time_of};
-use crate::transport::{Filters, Query, Site};
+use crate::transport::{Filters, Request, Site};
 
 /// The time within which the cluster is expected to have a new network, counted from the engine's
 /// event.
@@ -24,7 +24,7 @@ const SYNC_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The actions that begin and end an object.
 const LIFECYCLE: [&str; 2] = ["create", "destroy"];
-/// The action that can stand for a [handover](crate::api::compose::view::handover_event).
+/// The action that can stand for a [handover](crate::api::compose::view::handover_events).
 const RENAME: &str = "rename";
 
 /// The objects that one client has seen.
@@ -32,6 +32,7 @@ const RENAME: &str = "rename";
 pub(super) struct EventView {
     /// The client's filters.
     pub(super) filters: Filters,
+    pub(super) viewer: Viewer,
     /// The ids of the predecessors that Compose regards as already removed. Their events are
     /// hidden, because their end would abort an attached `up`.
     replaced: BTreeSet<ContainerIdBuf>,
@@ -43,8 +44,10 @@ pub(super) struct EventView {
 }
 
 impl EventView {
-    /// Stores the client's filters, and replaces them in `query` by the filters for the engines.
-    pub(super) fn new(site: &Site, query: &mut Query) -> Self {
+    /// Stores the client's filters, and replaces them in its request by the filters for the engines.
+    pub(super) fn new(site: &Site, request: &mut Request) -> Self {
+        let viewer = Viewer::of(request, &request.query.filters(), true);
+        let query = &mut request.query;
         let filters = query.take_filters(&["network"]);
         let mut widened = query.filters();
         let is_lifecycle = |action: &String| LIFECYCLE.contains(&action.as_str());
@@ -55,16 +58,19 @@ impl EventView {
             query.set_filters(&widened);
         }
         if let Some(actions) = widened.0.get_mut("event")
-            && actions.iter().any(|action| HEALTHY.starts_with(action))
+            && actions
+                .iter()
+                .any(|action| HEALTHY.starts_with(action) || action == START)
         {
             actions.push(RENAME.to_owned());
             query.set_filters(&widened);
         }
         let view = Self {
-            replaced: match Viewer::of(&filters, true) {
+            replaced: match viewer {
                 Viewer::Compose => replaced_containers(&site.nodes()),
                 _ => BTreeSet::new(),
             },
+            viewer,
             filters,
             networks: Mutex::default(),
             volumes: Mutex::default(),
@@ -120,7 +126,7 @@ impl EventView {
         }
         // Engines apply the filter `network` to the actors of all types, so the endpoint does the
         // same.
-        let is_widened = is_lifecycle || [RENAME, HEALTHY].contains(&action.as_str());
+        let is_widened = is_lifecycle || [RENAME, START, HEALTHY].contains(&action.as_str());
         let id = event["Actor"]["ID"].text();
         let has_prefix = |prefix: &str| id.starts_with(prefix) || name.starts_with(prefix);
         let is_action = |prefix: &str| action.starts_with(prefix);

@@ -42,6 +42,9 @@ pub(crate) async fn move_containers(
     request: MoveRequest,
 ) -> Result<mpsc::UnboundedReceiver<MoveEvent>> {
     let site = &inventories.site;
+    if let MoveGoal::Ports { node, home } = request.goal {
+        return hand_over_ports(site, node, home, request.dry_run).await;
+    }
     let locks = BTreeSet::from_iter((!request.dry_run).then_some(ClusterLock::Moves));
     let busy = |_| {
         Error::conflict("another command is moving containers")
@@ -124,8 +127,25 @@ pub(crate) async fn move_containers(
     Ok(receiver)
 }
 
-/// Reports the ports of a node that is evacuated, and its volumes that no move takes along.
-async fn report_remains(
+/// Handles [`MoveGoal::Ports`], which needs no response of the node.
+async fn hand_over_ports(
+    site: &Site,
+    node: NodeAddr,
+    home: Option<NodeAddr>,
+    dry_run: bool,
+) -> Result<mpsc::UnboundedReceiver<MoveEvent>> {
+    let (events, receiver) = mpsc::unbounded_channel();
+    report_ports(site, node, home, true, &events)?;
+    if let Some(home) = home {
+        site.nodes().live_engine(home)?;
+        if !dry_run {
+            homes::hand_over(&site.cluster, node, home).await?;
+        }
+    }
+    Ok(receiver)
+}
+
+fn report_ports(
     site: &Site,
     node: NodeAddr,
     home: Option<NodeAddr>,
@@ -143,6 +163,19 @@ async fn report_remains(
         let event = MoveEvent::new(project, from.clone(), to.clone(), MoveState::Ports, ports);
         let _ = events.send(event);
     }
+    Ok(())
+}
+
+/// Reports the ports of a node that is evacuated, and its volumes that no move takes along.
+async fn report_remains(
+    site: &Site,
+    node: NodeAddr,
+    home: Option<NodeAddr>,
+    with_volumes: bool,
+    events: &Events,
+) -> Result<()> {
+    report_ports(site, node, home, with_volumes, events)?;
+    let (nodes, from) = (site.nodes(), site.nodes().name(node));
     if let Some(engine) = nodes.engine(node).filter(|_| with_volumes) {
         for volume in engine.unused_volumes().await? {
             if !volume.is_shared() && !volume.name().ends_with(PENDING_SUFFIX) {

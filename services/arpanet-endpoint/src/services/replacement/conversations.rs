@@ -21,6 +21,12 @@ struct Conversation {
     exchanges: u32,
 }
 
+impl Conversation {
+    const fn is_reused(&self) -> bool {
+        self.exchanges >= MIN_EXCHANGES
+    }
+}
+
 /// The connections of clients, by their two ends.
 #[derive(Debug, Default)]
 pub(super) struct Conversations(BTreeMap<(u16, SocketAddrV4), Conversation>);
@@ -47,12 +53,15 @@ impl Conversations {
 
     /// Whether clients keep sending requests, and no other connection can be in the middle of one.
     pub(super) fn are_endless(&self) -> bool {
-        let is_reused = |own: &Conversation| own.exchanges >= MIN_EXCHANGES;
+        self.0.values().any(Conversation::is_reused) && self.are_between_requests()
+    }
+
+    /// Whether each connection is reused or idle. An idle one can still be a response that pauses.
+    pub(super) fn are_between_requests(&self) -> bool {
         let is_unused = |Conversation { last, .. }: &Conversation| {
             last.sent_bytes > 0 && (IDLE_TIME..=last.since_received).contains(&last.since_sent)
         };
-        self.0.values().any(is_reused)
-            && self.0.values().all(|own| is_reused(own) || is_unused(own))
+        self.0.values().all(|own| own.is_reused() || is_unused(own))
     }
 }
 

@@ -1,7 +1,5 @@
 //! Starts a container of a replacement, and waits until it is ready. Its own node does that, so that its distance costs one round trip.
 
-use std::collections::BTreeSet;
-
 use arpanet_core::{AppAddr, NodeAddr};
 use serde::{Deserialize, Serialize};
 
@@ -107,12 +105,20 @@ impl LaunchPlan {
         if !self.needs_verdict {
             return Ok(Ok(()));
         }
-        let mut ports = BTreeSet::new();
+        let mut ports = None;
         if let Some((node, id)) = &self.earlier
             && let Some(host) = inventories.site.nodes().engine(*node)
         {
-            ports = host.ask(ListListeners::with(id)).await.unwrap_or_default();
+            ports = host.ask(ListListeners::with(id)).await.ok();
         }
-        (engine.ask(Verify::with(self.container, ports, self.former))).await
+        let is_compared = ports.is_some();
+        engine
+            .ask(Verify::with(
+                self.container,
+                ports.unwrap_or_default(),
+                self.former,
+                is_compared,
+            ))
+            .await
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The [`driver`] lists the [`members`] of a service, and applies one [step](crate::decisions::steps) after another. The node of a
 //! container waits for its [`readiness`], and does its [`retirement`]. [`upkeep`] continues what a client or another node has left, and
-//! [`ending`] lets a client stop or remove a replica in between.
+//! [`ending`] lets a client stop or remove a replica in between. A [`withdrawal`] precedes each other stop or restart of a server.
 
 mod conversations;
 pub(crate) mod driver;
@@ -16,3 +16,4 @@ pub(crate) mod retirement;
 pub(crate) mod sidecars;
 pub(crate) mod sockets;
 pub(super) mod upkeep;
+pub(crate) mod withdrawal;

@@ -10,10 +10,10 @@ use arpanet_core::ingress::IngressPort;
 use arpanet_core::runtime::{Exec, ExecOutput, ExecSpec, LogOptions};
 use arpanet_core::{AppAddr, ContainerName, label};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::sockets::Sockets;
-use crate::docker::{Container, ContainerId, ContainerIdBuf, Settings};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, Settings, Status};
 use crate::error::Result;
 use crate::inventory::Inventories;
 use crate::model::{Defect, Member, policy};
@@ -21,10 +21,13 @@ use crate::services::addresses;
 use crate::services::start::Inspected;
 use crate::transport::{Engine, Nodes, Site, peer_requests};
 
-/// The start period of the engine's check is added.
+/// The time for a container whose `healthcheck` allows no more.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Docker's default for one run of a check.
-const DEFAULT_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Docker's default for one run of a check, and for the pause after it.
+const DEFAULT_CHECK_TIME: Duration = Duration::from_secs(30);
+const DEFAULT_CHECK_RETRIES: u32 = 3;
+/// Time in which a successor that has stopped first must stop crashing. Its dependencies can still be starting.
+const CRASH_TIME: Duration = Duration::from_secs(20);
 /// Time for which a container without a check or a port must run.
 const MIN_UPTIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,8 +40,8 @@ pub(super) const LOG_HEADING: &str = "The last lines of its log:";
 peer_requests! {
     /// Waits until a started container is ready, and gives it the traffic of its `former` addresses, too.
     ///
-    /// `listeners` are the ports of the previous version. The error in the reply is the end of a sentence about the container.
-    POST "replacement/verify" since MOVES: Verify(container: ContainerIdBuf, listeners: BTreeSet<u16>, former: Vec<AppAddr>) -> Result<(), String>;
+    /// `listeners` are the ports of the previous version, if that runs, as `is_compared` states. The error in the reply is the end of a sentence about the container.
+    POST "replacement/verify" since MOVES: Verify(container: ContainerIdBuf, listeners: BTreeSet<u16>, former: Vec<AppAddr>, is_compared: bool) -> Result<(), String>;
     /// Returns whether a container has passed its health check in a deploy. Its engine runs that check much later.
     POST "replacement/ready" since MOVES: IsMarkedReady(container: ContainerIdBuf) -> bool;
 }
@@ -49,7 +52,7 @@ pub(crate) async fn wait_until_ready(
     id: &ContainerId,
 ) -> Result<Result<(), String>> {
     let former = Member::live(engine.node, &engine.inspect(id).await?).former_addresses;
-    match engine.ask(Verify::with(id, [], former)).await? {
+    match engine.ask(Verify::with(id, [], former, false)).await? {
         Ok(()) => Ok(Ok(())),
         Err(cause) => Ok(Err(cause + &last_lines(engine, id).await)),
     }
@@ -73,6 +76,36 @@ pub(crate) async fn start_and_wait(
     wait_until_ready(engine, id).await
 }
 
+/// Watches a started container until it is ready and has run for [`MIN_UPTIME`], for at most [`CRASH_TIME`].
+///
+/// The inner error describes a crash. A slow start, a failed check and the exit code 0 of a job are none.
+pub(crate) async fn watch_for_crash(
+    engine: &Engine,
+    id: &ContainerId,
+) -> Result<Result<(), String>> {
+    let (deadline, mut earlier) = (Instant::now() + CRASH_TIME, engine.inspect(id).await?);
+    loop {
+        let _ = tokio::join!(
+            timeout_at(deadline, wait_until_ready(engine, id)),
+            sleep(MIN_UPTIME)
+        );
+        let current = engine.inspect(id).await?;
+        let has_lasted =
+            current.status() == Status::Running && current.started_at() == earlier.started_at();
+        let crash = match Defect::of(&current, false).filter(|_| !has_lasted) {
+            None | Some(Defect::Restarting(0) | Defect::Paused | Defect::Disconnected) => {
+                return Ok(Ok(()));
+            }
+            Some(defect) if defect.can_be_stop() => return Ok(Ok(())),
+            Some(defect) => defect,
+        };
+        if !current.is_running() || Instant::now() >= deadline {
+            return Ok(Err(explain(crash, &current) + &last_lines(engine, id).await));
+        }
+        earlier = current;
+    }
+}
+
 /// Handles [`Verify`].
 pub(crate) async fn verify_here(site: &Site, request: Verify) -> Result<Result<(), String>> {
     let container = site.local.inspect(&request.container).await?;
@@ -82,6 +115,7 @@ pub(crate) async fn verify_here(site: &Site, request: Verify) -> Result<Result<(
         settings: container.settings(),
         container,
         earlier_ports: request.listeners,
+        is_compared: request.is_compared,
         obstacle: Mutex::new("it has no address in the cluster".to_owned()),
     };
     let verdict = trial.wait().await?;
@@ -101,15 +135,19 @@ struct Trial<'a> {
     settings: Settings,
     /// The ports at which the previous version listens.
     earlier_ports: BTreeSet<u16>,
+    /// Whether the previous version runs, so that these ports are known.
+    is_compared: bool,
     /// Why it is not ready yet.
     obstacle: Mutex<String>,
 }
 
 impl Trial<'_> {
     async fn wait(&self) -> Result<Result<(), String>> {
-        let default = DEFAULT_TIMEOUT + self.settings.check_time("StartPeriod");
         let requested = policy::update_timeout(self.container.labels());
-        let limit = requested.ok().flatten().unwrap_or(default);
+        let limit = requested
+            .ok()
+            .flatten()
+            .unwrap_or_else(|| default_timeout(&self.settings));
         let setting = match self.container.labels().is_applied() {
             true => "ready_timeout".to_owned(),
             false => format!("the label {}", label::UPDATE_TIMEOUT),
@@ -190,8 +228,7 @@ impl Trial<'_> {
 
     /// Runs the engine's check at short intervals. The engine itself first runs it after a whole interval, which is 30 s by default.
     async fn pass_engine_check(&self, command: &ExecSpec) {
-        let limit = Some(self.settings.check_time("Timeout")).filter(|time| !time.is_zero());
-        let (limit, started) = (limit.unwrap_or(DEFAULT_CHECK_TIMEOUT), Instant::now());
+        let (limit, started) = (check_time(&self.settings, "Timeout"), Instant::now());
         *self.obstacle.lock() = "its health check does not end".to_owned();
         loop {
             let _ = timeout(MAX_CHECK_INTERVAL, self.wait_for_listener()).await;
@@ -238,10 +275,19 @@ impl Trial<'_> {
 
     async fn accept_connections(&self) {
         let ports = expected_ports(&self.settings, &self.earlier_ports);
+        let are_optional = self.is_compared && ports.is_disjoint(&self.earlier_ports);
         let started = Instant::now();
         loop {
             let sockets = Sockets::of(self.site, &self.container).await;
             let obstacle = match sockets.map(|sockets| sockets.listening) {
+                // A container can publish a port that it never uses, such as that of a debugger.
+                Some(listening)
+                    if are_optional
+                        && started.elapsed() >= MIN_UPTIME
+                        && listening.is_superset(&self.earlier_ports) =>
+                {
+                    None
+                }
                 Some(listening) if !ports.is_empty() => {
                     let is_needed = |port: &&u16| {
                         self.earlier_ports.contains(port) || ports.is_disjoint(&listening)
@@ -263,6 +309,25 @@ impl Trial<'_> {
             sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Returns the `Interval` or the `Timeout` of the engine's check.
+fn check_time(settings: &Settings, field: &str) -> Duration {
+    Some(settings.check_time(field))
+        .filter(|time| !time.is_zero())
+        .unwrap_or(DEFAULT_CHECK_TIME)
+}
+
+/// Returns the time in which a container must become ready. It is at least the time until an engine calls the container unhealthy.
+fn default_timeout(settings: &Settings) -> Duration {
+    let retries = settings.check_retries().unwrap_or(DEFAULT_CHECK_RETRIES);
+    let round = check_time(settings, "Interval").saturating_add(check_time(settings, "Timeout"));
+    let of_engine = settings
+        .check_command()
+        .map(|_| round.saturating_mul(retries));
+    DEFAULT_TIMEOUT
+        .max(of_engine.unwrap_or_default())
+        .saturating_add(settings.check_time("StartPeriod"))
 }
 
 /// Returns the TCP ports that a container's settings name. Those of `EXPOSE` count only if its predecessor uses them.

@@ -29,7 +29,7 @@ const SETTLING_TIME: Duration = Duration::from_millis(500);
 /// The longest pause between two SYNs of a client that has waited for a restart of this node's agent.
 const SYN_PAUSE: Duration = Duration::from_secs(8);
 /// Docker's default for `stop_grace_period`.
-const DEFAULT_GRACE: Duration = Duration::from_secs(10);
+pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 peer_requests! {
@@ -77,18 +77,18 @@ async fn drain_and_stop(inventories: &Arc<Inventories>, id: &ContainerId) -> Res
     let grace = container.settings().stop_timeout().unwrap_or(DEFAULT_GRACE);
     if container.status() == Status::Running && container.place() == Place::Old {
         if site.gives_address(&container) {
-            let _ = timeout(
-                MemberState::RESTART_TIME,
-                wait_for_handover(site, container.name()),
-            )
-            .await;
+            wait_for_handover(site, container.name()).await;
         }
         sleep(settling_time(
             site.local.since.elapsed(),
             container.started_at(),
         ))
         .await;
-        let _ = timeout(grace, wait_for_last_request(site, &container)).await;
+        let _ = timeout(
+            grace,
+            wait_for_last_request(site, &container, Conversations::are_endless),
+        )
+        .await;
     }
     // It can have got its name back meanwhile.
     let place = match site.inventory().containers.get(id) {
@@ -118,8 +118,12 @@ async fn drain_and_stop(inventories: &Arc<Inventories>, id: &ContainerId) -> Res
     Ok(())
 }
 
-/// Waits until a container has no connections of clients, or only those that its server must close itself.
-async fn wait_for_last_request(site: &Site, container: &Container) {
+/// Waits until a container has no connections of clients, or only those that its server must close itself, according to `is_futile`.
+pub(super) async fn wait_for_last_request(
+    site: &Site,
+    container: &Container,
+    is_futile: fn(&Conversations) -> bool,
+) {
     let mut conversations = Conversations::default();
     while let Some(sockets) = Sockets::of(site, container).await
         && let Some(process) = container.process().filter(|_| sockets.connections > 0)
@@ -131,7 +135,7 @@ async fn wait_for_last_request(site: &Site, container: &Container) {
         conversations.update(&all);
         // The others are opening or closing. A program without a handler would cut its requests, so its clients get all the time.
         if all.len() >= sockets.connections
-            && conversations.are_endless()
+            && is_futile(&conversations)
             && (container.settings().has_stop_signal()
                 || traffic::handles_termination(process).await != Some(false))
         {
@@ -150,17 +154,20 @@ fn settling_time(uptime: Duration, started_at: Option<OffsetDateTime>) -> Durati
 }
 
 /// Waits until no node sends new connections to a container. A node whose agent restarts still has its earlier rules.
-async fn wait_for_handover(site: &Site, name: &ContainerName) {
+pub(super) async fn wait_for_handover(site: &Site, name: &ContainerName) {
     let since = Instant::now();
     let confirm = || ConfirmHandover::with(site.local.node, name);
-    // Another node confirms as soon as it has the new name, but the records of the earlier name are removed in a later message.
-    // This node confirms only after the others have received that, too.
-    let _ = confirm_handover(site, site.local.node, name).await;
-    while let Ok(answers) = site.nodes().ask_each(confirm()).await
-        && (answers.unreachable.iter()).any(|node| site.can_return(node.address, since))
-    {
-        sleep(RETRY_INTERVAL).await;
-    }
+    let confirmed = async {
+        // Another node confirms as soon as it has the new name, but the records of the earlier name are removed in a later message.
+        // This node confirms only after the others have received that, too.
+        let _ = confirm_handover(site, site.local.node, name).await;
+        while let Ok(answers) = site.nodes().ask_each(confirm()).await
+            && (answers.unreachable.iter()).any(|node| site.can_return(node.address, since))
+        {
+            sleep(RETRY_INTERVAL).await;
+        }
+    };
+    let _ = timeout(MemberState::RESTART_TIME, confirmed).await;
 }
 
 /// Handles [`ConfirmHandover`].

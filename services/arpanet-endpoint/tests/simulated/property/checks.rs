@@ -175,8 +175,12 @@ impl Run {
                     .any(|it| line.contains(it));
                 is_vanished && containers.iter().all(|it| !line.contains(&it.1.name))
             };
+            // The containers of a removed home node's ports keep running.
+            let mut lines = status
+                .lines()
+                .filter(|line| !line.starts_with("published ports are closed"));
             assert_eq!(
-                !status.lines().all(is_about_missing),
+                !lines.all(is_about_missing),
                 is_degraded,
                 "on {host}: {status}\n{states:?}"
             );

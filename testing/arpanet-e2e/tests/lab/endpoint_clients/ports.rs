@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{TcpListener, UdpSocket};
+use std::time::Duration;
 
 use arpanet_lab::IpFamily;
 
@@ -9,7 +10,7 @@ use super::project::{Compose, Project};
 use super::wait_for_all_engines;
 use crate::ingress::server::{Flow, Server, connect, echo, greeting};
 use crate::test_lab::{assert_contains, block_on};
-use crate::waiting::wait_for_eq;
+use crate::waiting::{check_for, wait_for_eq, wait_for_text};
 
 const HOME: &str = "192.168.8.120:8080";
 const HOME_IPV6: &str = "[2001:db8:8::120]:8080";
@@ -144,4 +145,83 @@ fn replicas_share_a_port_that_the_engine_has_bound() {
     wait_for_servers(&["web-1", "web-2"]);
     project.run("node2", "docker rm -f shop-web-2");
     wait_for_servers(&["web-1"]);
+}
+
+#[arpanet_live::needs(docker, current-docker, clients)]
+#[test]
+fn each_node_accepts_ipv6_clients_of_ingress_and_leaves_the_port_free() {
+    let project = project("labels: {arpanet.ingress: '8080:80,5353:53/udp', arpanet.node: node1}");
+    let (lab, address) = (&project.lab, "[2001:db8:8::121]:8080");
+    let (host, client) = (lab.namespace("node2"), lab.namespace("node3"));
+    for host in ["node2", "node3"] {
+        block_on(|| lab.hosts.set_family(host, IpFamily::Dual)).unwrap();
+    }
+    project.run("node1", "docker compose up -d");
+    let _server = serve(&project, "web-1");
+    wait_for_eq("web-1 169.254.1.2", || greeting(&client, address));
+    assert_eq!(
+        Flow::new(&client, "[2001:db8:8::121]:5353").ask(1000),
+        "web-1 169.254.1.2"
+    );
+
+    // A program at 127.0.0.1 must not become public.
+    let program = host
+        .run(|| TcpListener::bind("127.0.0.1:8080"))
+        .unwrap()
+        .unwrap();
+    check_for(Duration::from_secs(4), || {
+        assert_eq!(greeting(&client, address), "web-1 169.254.1.2")
+    });
+    drop(program);
+    drop(
+        host.run(|| TcpListener::bind("[::]:8080"))
+            .unwrap()
+            .unwrap(),
+    );
+    lab.arpanet2(
+        "node1",
+        "label node2 arpanet.ingress=192.168.8.121,127.0.0.1",
+    );
+    wait_for_eq(REFUSED, || greeting(&client, address));
+}
+
+#[arpanet_live::needs(docker, current-docker, clients)]
+#[test]
+fn the_ports_work_without_the_userland_proxy_and_get_a_new_home() {
+    let project = project("ports: ['8080:80'], labels: {arpanet.node: '${NODE:-node3}'}");
+    let lab = &project.lab;
+    lab.configure_docker("node3", &serde_json::json!({"userland-proxy": false}));
+    wait_for_all_engines(lab);
+    project.run("node3", "docker compose up -d; docker run -d --name app --network shop_default -l arpanet.node=node3 arpanet2-lab sleep 600");
+    let _server = serve(&project, "web-1");
+    let app = lab.container_namespace("node3", "app");
+    assert_eq!(greeting(&app, "192.168.8.122:8080"), "web-1 192.168.8.122");
+    assert_contains(
+        &lab.try_arpanet2("node3", "doctor").out,
+        &["log without a limit of size", "app and 1 more"],
+    );
+
+    project.run(
+        "node3",
+        "docker rm -f app; docker compose rm -sf; NODE=node2 docker compose up -d",
+    );
+    let _server = serve(&project, "web-1");
+    assert_contains(
+        &lab.try_arpanet2("node1", "drain node3").err,
+        &["closed while that host reboots: 8080/tcp of shop"],
+    );
+    lab.power_off("node3");
+    wait_for_text("published ports are closed", || {
+        lab.arpanet2("node1", "status")
+    });
+    let offer = "arpanet2 forget 0.14 --home node1";
+    assert_contains(
+        &lab.try_arpanet2("node1", "forget node3 --yes").err,
+        &["8080/tcp of shop", offer],
+    );
+    assert_contains(&lab.try_arpanet2("node1", "status --check").out, &[offer]);
+    lab.arpanet2("node1", offer.trim_start_matches("arpanet2 "));
+    wait_for_eq("web-1 192.168.8.121", || {
+        greeting(&lab.namespace("node2"), HOME)
+    });
 }

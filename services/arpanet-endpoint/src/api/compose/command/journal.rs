@@ -96,9 +96,7 @@ impl Part {
     }
 
     pub(super) fn key(&self) -> &ContainerKey {
-        Some(self.labels().key())
-            .filter(|key| !key.as_str().is_empty())
-            .unwrap_or(ContainerKey::new(&self.id))
+        self.labels().key_or(&self.id)
     }
 
     pub(super) fn service(&self) -> &str {
@@ -329,6 +327,20 @@ impl Journal {
         stopped.filter(move |part| {
             self.successor_of(part).is_none() && part.labels().dependencies().any(is_replaced)
         })
+    }
+
+    /// Returns the services for whose end one of its containers waits.
+    pub(super) fn jobs(&self) -> BTreeSet<&str> {
+        let parts = self
+            .created
+            .iter()
+            .map(|new| &new.part)
+            .chain(self.stopped_dependents());
+        let dependencies = parts.flat_map(|part| part.labels().dependencies());
+        dependencies
+            .filter(|own| own.awaits_completion)
+            .map(|own| own.service)
+            .collect()
     }
 
     /// Returns the containers whose start the client has yet to request.

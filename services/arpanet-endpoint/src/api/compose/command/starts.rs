@@ -74,6 +74,9 @@ pub(in crate::api) async fn start(
             .started
             .insert(container.key().to_owned());
         super::undo::give_up_data(&command, container).await;
+        if !is_deploy && change == Change::Made {
+            command.begin_trial(engine, container);
+        }
     }
     drop(step);
     if is_deploy {
@@ -124,6 +127,41 @@ impl Command {
             sleep(POLL_INTERVAL).await;
         }
         self.journal.lock().failure.clone().unwrap_or(error)
+    }
+
+    /// Undoes the command if a container crashes after it has replaced a running one. The trial counts as a detached deploy.
+    ///
+    /// A predecessor with data has been removed already, and a sidecar is on trial with its owner.
+    fn begin_trial(self: &Arc<Self>, engine: &Engine, container: &Container) {
+        let (service, key) = (
+            container.labels().get(labels::SERVICE).to_owned(),
+            container.key().to_owned(),
+        );
+        let mut journal = self.journal.lock();
+        let can_return = journal
+            .stopped
+            .get(container.name())
+            .is_some_and(|old| old.is_aside && old.part.owner.is_none());
+        if !can_return || journal.jobs().contains(&*service) {
+            return;
+        }
+        journal
+            .deploys
+            .insert(key.clone(), (service.clone(), Progress::Detached));
+        let (command, engine, container) = (Arc::clone(self), engine.clone(), container.clone());
+        self.inventories.site.spawn(async move {
+            let verdict = readiness::watch_for_crash(&engine, container.id()).await;
+            let mut journal = command.journal.lock();
+            if journal.deploys.remove(&key).is_some()
+                && let Ok(Err(cause)) = verdict
+            {
+                let (unit, name, node) = (container.unit(), container.name(), &engine.name);
+                let message =
+                    format!("the new version of {unit} was rolled back: {name} on {node} {cause}");
+                journal.failed.insert(service);
+                journal.note_failure(&Error::new(Fault::RolledBack, message));
+            }
+        });
     }
 
     /// Undoes the command if the container of a `pre_start` hook fails. Its client is busy until then.

@@ -130,21 +130,8 @@ pub(super) async fn undo(command: &Command) {
 
 /// Whether a container runs for whose end a new one waits, or the container of a hook.
 fn has_running_job(journal: &Journal, nodes: &Nodes) -> bool {
-    let parts = journal
-        .created
-        .iter()
-        .map(|new| &new.part)
-        .chain(journal.stopped_dependents());
-    let project = parts
-        .clone()
-        .next()
-        .map_or("", |part| part.labels().get(labels::PROJECT));
-    let dependencies = parts.flat_map(|part| part.labels().dependencies());
-    let jobs = BTreeSet::from_iter(
-        dependencies
-            .filter(|own| own.awaits_completion)
-            .map(|own| own.service),
-    );
+    let (jobs, first) = (journal.jobs(), journal.created.first());
+    let project = first.map_or("", |new| new.part.labels().get(labels::PROJECT));
     // A job that this command has just started can still be shown as created, because the inventory waits for its event.
     let is_starting = |known: &ContainerSummary| {
         known.state() == ServingState::Created && journal.started.contains(known.key())

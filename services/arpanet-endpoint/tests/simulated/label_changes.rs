@@ -1,0 +1,115 @@
+//! A change of one of our labels is a normal deploy, and a setting of Swarm in its place gets a warning.
+
+use crate::client::Service;
+use crate::cluster::{SimulatedCluster, wait};
+use crate::files::in_project;
+
+/// The labels of `docs/reference/labels.md` that need no other one, each with two values.
+const LABELS: [(&str, &str, &str); 22] = [
+    ("net", "10.2.0.0/24", "10.3.0.0/24"),
+    ("service", "front", "back"),
+    ("port", "80", "81"),
+    ("tags", "blue", "green"),
+    ("check", "tcp:80", "cmd:true"),
+    ("check.interval", "1s", "2s"),
+    ("check.timeout", "1s", "2s"),
+    ("check.rise", "1", "2"),
+    ("check.fall", "1", "2"),
+    ("check.start", "1s", "2s"),
+    ("ingress", "ports", "8081:80"),
+    ("ingress.prefer", "local", "any"),
+    ("node", "0.2", "0.3"),
+    ("home", "0.2", "0.3"),
+    ("disposable", "true", "false"),
+    ("update", "stop-first", "start-first"),
+    ("update.timeout", "1m", "2m"),
+    ("failover", "true", "false"),
+    ("group", "one", "two"),
+    ("mode", "replicated", "global"),
+    ("unhealthy", "restart", "ignore"),
+    ("socket", "read-only", "logs"),
+];
+
+async fn add_change_and_remove(replicas: usize, is_tried: fn(&str) -> bool) {
+    let mut failures = Vec::new();
+    for (name, first, second) in LABELS.into_iter().filter(|label| is_tried(label.0)) {
+        let (cluster, name) = (
+            SimulatedCluster::with_images().await,
+            format!("arpanet.{name}"),
+        );
+        let mut plain = Service::stateless("web", replicas).publish("8080");
+        plain.body["Image"] = "healthy".into();
+        let [first, second] = [first, second].map(|value| plain.clone().label(&name, value));
+        for service in [plain.clone(), first, second, plain] {
+            let value = service.body["Labels"][&name].clone();
+            let result = cluster.docker(0).up(&[service]).await;
+            wait(2).await;
+            let all = Vec::from_iter(cluster.hosts.iter().flat_map(|host| host.containers()));
+            let is_current = all.iter().all(|own| {
+                own.is_running() && (value == "global" || own.body["Labels"][&name] == value)
+            });
+            let count = if value == "global" { 3 } else { replicas };
+            if result.is_err()
+                || !is_current
+                || all.len() != count
+                || cluster
+                    .node(2)
+                    .published_ports()
+                    .iter()
+                    .any(|port| !port.problems.is_empty())
+            {
+                failures.push(format!(
+                    "{name}={value}: {result:?}, {} containers",
+                    all.len()
+                ));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_label_of_one_replica_can_change() {
+    add_change_and_remove(1, |_| true).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_labels_of_ports_and_of_the_order_can_change_with_two_replicas() {
+    add_change_and_remove(2, |name| {
+        ["net", "service", "ingress", "home", "update", "group"].contains(&name)
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn settings_that_compose_does_not_send_get_a_warning() {
+    let cluster = SimulatedCluster::start().await;
+    let deploy = "{placement: {constraints: [node.role == manager]}, update_config: {order: start-first}, rollback_config: {delay: 1s}}";
+    let file = format!(
+        "x-deploy: &deploy {deploy}\nservices: {{web: {{deploy: *deploy}}, db: {{deploy: {{placement: {{}}}}}}}}"
+    );
+    cluster.hosts[0].write("/srv/shop/compose.yaml", file);
+    let warnings = async |service: Service| {
+        let docker = cluster.docker(0);
+        docker.up(&[in_project(service)]).await.unwrap();
+        docker.warnings()
+    };
+    let all = warnings(Service::stateless("web", 2)).await;
+    for text in [
+        "deploy.placement; the label arpanet.node",
+        "deploy.update_config; the label arpanet.update",
+        "deploy.rollback_config; the label arpanet.update",
+    ] {
+        assert_eq!(all.matches(text).count(), 1, "{all}");
+    }
+    assert!(
+        !warnings(Service::stateless("web", 2).on(1))
+            .await
+            .contains("deploy.placement")
+    );
+    assert!(
+        !warnings(Service::stateless("db", 1))
+            .await
+            .contains("Compose ignores")
+    );
+}

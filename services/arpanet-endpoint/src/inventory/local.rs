@@ -1,6 +1,7 @@
 //! Reads the inventory of the local engine.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::application::ServingState;
@@ -23,7 +24,7 @@ use crate::model::{
     AnyContainer, ContainerSummary, DataKind, EngineInfo, Inventory, Place, ServiceId, Vanished,
     VolumeSummary,
 };
-use crate::transport::{Request, Selection};
+use crate::transport::{LocalLock, Request, Selection};
 
 /// If more containers than this change at once, all containers are listed instead of filtering by
 /// id.
@@ -240,7 +241,8 @@ impl LocalInventory {
                 inspected: inspected.as_ref(),
                 health: name.parse().ok().and_then(|name| health.get(&name)),
                 is_marked_ready: inventories.site.cluster.is_marked_ready(id),
-                is_drained: inventories.site.cluster.is_container_drained(name),
+                is_drained: Arc::strong_count(&inventories.site.mutex(LocalLock::Withdrawal(id)))
+                    > 1,
                 has_address: inventories.site.gives_address(listed),
                 stopped_at: self.stops.get(id).copied(),
                 is_dismissed: changes.are_dismissed,

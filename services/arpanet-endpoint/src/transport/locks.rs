@@ -90,6 +90,8 @@ pub(crate) enum LocalLock<'a> {
     Transfer(&'a str),
     /// A task drains and stops the container with this id.
     Retirement(&'a ContainerId),
+    /// The container with this id is withdrawn while a task has a reference to the mutex. No task locks it.
+    Withdrawal(&'a ContainerId),
     /// A task starts a container with this port of its home node.
     Port(PublicPort),
     /// A task restores or removes the container with this key.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use arpanet_endpoint::Access;
 use futures_util::future::try_join_all;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -40,8 +41,13 @@ async fn with_proxy(
     command: impl Future<Output = Outcome>,
     mut check: impl FnMut(&[Value]),
 ) -> BTreeSet<String> {
-    let mut events =
-        BufReader::new(cluster.docker(2).send_and_keep_open("GET /events").await).lines();
+    let mut events = BufReader::new(
+        cluster
+            .client(2, Access::ReadOnly)
+            .send_and_keep_open("GET /events")
+            .await,
+    )
+    .lines();
     let (mut routes, mut found) = (servers(cluster).await, BTreeSet::new());
     let follow = async {
         loop {

@@ -3,6 +3,7 @@
 use arpanet_core::label;
 use serde_json::Value;
 
+use crate::api::compose::view::WITHDRAWN;
 use crate::docker::{Json, labels};
 
 /// The responses of one route.
@@ -112,7 +113,7 @@ const STATS: Shape = only(
 );
 
 /// The action of an `exec` has its command. Engines filter actions by their start, so even an event without that would reveal it.
-const ACTIONS: [&str; 22] = [
+const ACTIONS: [&str; 23] = [
     "create",
     "start",
     "restart",
@@ -128,6 +129,7 @@ const ACTIONS: [&str; 22] = [
     "health_status",
     "health_status: healthy",
     "health_status: unhealthy",
+    WITHDRAWN,
     "connect",
     "disconnect",
     "remove",

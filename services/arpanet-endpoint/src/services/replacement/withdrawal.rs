@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::application::ServingState;
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
 
 use super::conversations::Conversations;
@@ -20,7 +20,7 @@ use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, Place};
 use crate::services::addresses;
 use crate::services::start::Inspected;
-use crate::transport::{Change, ClusterLock, Parameters, Site, Verb, peer_requests};
+use crate::transport::{Change, ClusterLock, LocalLock, Parameters, Site, Verb, peer_requests};
 
 /// Time in which a client notices the withdrawal, if it keeps the result of a lookup for a second.
 const LOOKUP_TIME: Duration = Duration::from_millis(1_500);
@@ -124,9 +124,10 @@ impl<'a> Withdrawal<'a> {
         };
         let sockets = Sockets::of(site, container).await.unwrap_or_default();
         let former = addresses::of_predecessor(site, container);
-        let is_withdrawn =
+        let is_due =
             self.needs_drain(&sockets) && !site.cluster.is_container_drained(container.name());
-        if is_withdrawn {
+        let withdrawal = is_due.then(|| site.mutex(LocalLock::Withdrawal(container.id())));
+        if withdrawal.is_some() {
             let _ = timeout(limit_of(container, &request.parameters), self.drain()).await;
         }
         let result = match site.local.inspect(container.id()).await {
@@ -143,7 +144,7 @@ impl<'a> Withdrawal<'a> {
             Err(error) => Err(error),
         };
         if !(takes_turn && self.is_healthy && result.is_ok()) {
-            self.end_drain(is_withdrawn).await;
+            self.end_drain(withdrawal).await;
             return drop(reply.send(result));
         }
         let _ = reply.send(result);
@@ -157,7 +158,7 @@ impl<'a> Withdrawal<'a> {
             },
         )
         .await;
-        self.end_drain(is_withdrawn).await;
+        self.end_drain(withdrawal).await;
     }
 
     /// The last container of a service has only its open requests to finish. One with data is usually a database, whose clients never leave.
@@ -195,9 +196,12 @@ impl<'a> Withdrawal<'a> {
         Ok(())
     }
 
-    async fn end_drain(&self, is_withdrawn: bool) {
-        if is_withdrawn && let Ok(name) = self.container.name().parse() {
+    async fn end_drain(&self, withdrawal: Option<Arc<Mutex<()>>>) {
+        if let Some(mark) = withdrawal
+            && let Ok(name) = self.container.name().parse()
+        {
             let _ = self.site.cluster.undrain_container(&name).await;
+            drop(mark);
             let _ = self
                 .inventories
                 .refresh_containers(&[self.container.id()])

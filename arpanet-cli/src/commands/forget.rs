@@ -46,7 +46,7 @@ pub(crate) async fn run(
     if let Some(effect) = effect.filter(|_| answer.is_none()) {
         print_message(format!("warning: {effect}"));
     }
-    context.print(&report, |report| render(&node, report))?;
+    context.print(&report, |report| render(&node, report, home.is_some()))?;
     let home = match (home, ports) {
         (None, Some(ports)) => offer_home(&client, address, &ports, is_confirmed).await?,
         _ => home,
@@ -90,8 +90,10 @@ async fn offer_home(
     Ok(None)
 }
 
-fn render(node: &str, report: &RemovalReport) -> String {
-    if report.already_removed {
+fn render(node: &str, report: &RemovalReport, has_new_home: bool) -> String {
+    if report.already_removed && has_new_home {
+        return format!("{node} was removed before");
+    } else if report.already_removed {
         return format!("{node} was removed before, so nothing has changed");
     }
     let key = match (report.key_rotated, report.rotation_pending) {

@@ -175,7 +175,7 @@ fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Probl
         ),
         DeployKind::Deploy if is_interrupted(service) => (
             format!(
-                "the deploy of {name} is stuck after {replaced} of {total} replicas, because its `up` was interrupted"
+                "the deploy of {name} is stuck after {replaced} of {total} replicas, because its `up` was interrupted or has failed"
             ),
             "run `docker compose up` again, or `arpanet2 rollback` with the service to keep the earlier version; after `docker compose create`, run `docker compose start`",
         ),

@@ -130,13 +130,15 @@ async fn a_new_proxy_gets_the_port_of_its_server() {
 #[tokio::test(start_paused = true)]
 async fn a_worker_that_keeps_restarting_is_rolled_back() {
     let cluster = start(web("1").restarting()).await;
-    let broken = running(web("2").restarting(), "echo no password; exit 1");
-    assert_refused(
-        cluster.docker(1).up(&[broken]).await,
-        &["shop/web was rolled back", "no password"],
-    );
-    wait(5).await;
-    assert_eq!(containers(&cluster), ["shop-web-1 1 running"]);
+    for script in ["echo no password; exit 1", "echo no password; exit 0"] {
+        let broken = running(web("2").restarting(), script);
+        assert_refused(
+            cluster.docker(1).up(&[broken]).await,
+            &["shop/web was rolled back", "no password"],
+        );
+        wait(5).await;
+        assert_eq!(containers(&cluster), ["shop-web-1 1 running"]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -285,7 +285,7 @@ fn warn_about_ignored_settings(survey: &Survey) -> Vec<String> {
                 " sets that order",
             ),
             "rollback_config" => (
-                "is rolled back in the order of its deploy",
+                "has no order of its own for a rollback",
                 label::UPDATE,
                 " sets that order",
             ),

@@ -1,5 +1,6 @@
 //! The route that creates a container.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arpanet_core::label;
@@ -7,11 +8,10 @@ use serde_json::Value;
 
 use crate::api::networks::ids;
 use crate::api::{Client, DockerApi, compose};
-use crate::decisions::creation::Plan;
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Json, Labels, Settings, add_report};
 use crate::error::Result;
-use crate::model::{ServiceId, policy};
+use crate::model::{ContainerSummary, Generation, ServiceId, policy};
 use crate::services::creation;
 use crate::services::replacement::sockets::ListListeners;
 use crate::services::revisions::recorder;
@@ -64,14 +64,20 @@ async fn create_in_turn(
         recorder::catch_up(&api.services, &ServiceId::of(&name, request.labels())).await;
     }
     let mut created = creation::create(&api.services, request).await?;
-    if let Some(id) = predecessor
-        .as_deref()
-        .filter(|_| created.plan.could_start_first)
-    {
-        suggest_start_first(site, &mut created.plan, id).await;
+    let listeners = match predecessor.as_deref() {
+        Some(id) if Generation::of(created.plan.settings.labels()).is_none() => {
+            listeners_of(site, id).await
+        }
+        _ => BTreeSet::new(),
+    };
+    if let Some(port) = listeners.first().filter(|_| created.plan.could_start_first) {
+        let (name, order) = (label::UPDATE, policy::START_FIRST);
+        created.plan.add_warning(&format!(
+            "is stopped before its successor starts, so its port {port} closes for a moment; if two of it may run at once, the label {name}={order} avoids that"
+        ));
     }
     if let Some(step) = step {
-        step.note_creation(&created, predecessor).await;
+        step.note_creation(&created, predecessor, listeners).await;
     }
     let mut response = created.container.json;
     if !created.plan.warnings.is_empty() {
@@ -80,23 +86,20 @@ async fn create_in_turn(
     Ok(response)
 }
 
-/// Adds a warning if the predecessor of a container that stops first has clients which the gap can affect.
-async fn suggest_start_first(site: &Site, plan: &mut Plan, predecessor: &str) {
+/// Returns the ports at which a predecessor without data listens, given the start of its id.
+async fn listeners_of(site: &Site, predecessor: &str) -> BTreeSet<u16> {
     let nodes = site.nodes();
-    let old = nodes
-        .containers()
-        .find(|known| known.id.starts_with(predecessor));
-    if let Some((node, old)) = old.and_then(|old| nodes.container(&old.id))
-        && let Some(engine) = &node.engine
-        && let Some(port) = engine
+    let is_server = |known: &&ContainerSummary| {
+        known.id.starts_with(predecessor) && known.is_running && known.data.is_none()
+    };
+    let found = nodes
+        .iter()
+        .find_map(|node| node.engine.as_ref().zip(node.containers().find(is_server)));
+    match found {
+        Some((engine, old)) => engine
             .ask(ListListeners::with(&old.id))
             .await
-            .unwrap_or_default()
-            .first()
-    {
-        let (name, order) = (label::UPDATE, policy::START_FIRST);
-        plan.add_warning(&format!(
-            "is stopped before its successor starts, so its port {port} closes for a moment; if two of it may run at once, the label {name}={order} avoids that"
-        ));
+            .unwrap_or_default(),
+        None => BTreeSet::new(),
     }
 }

@@ -9,10 +9,11 @@ use arpanet_core::health::ContainerHealth;
 use arpanet_core::ingress::IngressPort;
 use arpanet_core::runtime::{Exec, ExecOutput, ExecSpec, LogOptions};
 use arpanet_core::{AppAddr, ContainerName, label};
+use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::sockets::Sockets;
+use super::sockets::{ListListeners, Sockets};
 use crate::docker::{Container, ContainerId, ContainerIdBuf, Settings, Status};
 use crate::error::Result;
 use crate::inventory::Inventories;
@@ -78,31 +79,47 @@ pub(crate) async fn start_and_wait(
 
 /// Watches a started container until it is ready and has run for [`MIN_UPTIME`], for at most [`CRASH_TIME`].
 ///
-/// The inner error describes a crash. A slow start, a failed check and the exit code 0 of a job are none.
+/// `listeners` are the ports of its predecessor. The inner error describes a crash. A slow start, a failed check and the end of a job are none.
 pub(crate) async fn watch_for_crash(
     engine: &Engine,
     id: &ContainerId,
+    listeners: &BTreeSet<u16>,
 ) -> Result<Result<(), String>> {
     let (deadline, mut earlier) = (Instant::now() + CRASH_TIME, engine.inspect(id).await?);
+    let verify = Verify::with(
+        id,
+        listeners.clone(),
+        Member::live(engine.node, &earlier).former_addresses,
+        true,
+    );
+    let (mut verify, mut crash) = (Some(verify), None);
     loop {
-        let _ = tokio::join!(
-            timeout_at(deadline, wait_until_ready(engine, id)),
-            sleep(MIN_UPTIME)
+        // A verification fails each container that has been restarted, so only the first run gets one.
+        let verified = OptionFuture::from(
+            verify
+                .take()
+                .map(|verify| timeout_at(deadline, engine.ask(verify))),
         );
+        let _ = tokio::join!(verified, sleep(MIN_UPTIME));
         let current = engine.inspect(id).await?;
-        let has_lasted =
-            current.status() == Status::Running && current.started_at() == earlier.started_at();
-        let crash = match Defect::of(&current, false).filter(|_| !has_lasted) {
-            None | Some(Defect::Restarting(0) | Defect::Paused | Defect::Disconnected) => {
-                return Ok(Ok(()));
-            }
-            Some(defect) if defect.can_be_stop() => return Ok(Ok(())),
-            Some(defect) => defect,
-        };
-        if !current.is_running() || Instant::now() >= deadline {
-            return Ok(Err(explain(crash, &current) + &last_lines(engine, id).await));
+        if current.status() != Status::Running || current.started_at() != earlier.started_at() {
+            crash = Defect::of(&current, false).filter(|defect| {
+                !defect.can_be_stop() && ![Defect::Paused, Defect::Disconnected].contains(defect)
+            });
+        } else if crash.is_some()
+            && (listeners.is_empty() || !engine.ask(ListListeners::with(id)).await?.is_empty())
+        {
+            crash = None;
         }
-        earlier = current;
+        match crash {
+            None => return Ok(Ok(())),
+            Some(_) if current.is_running() && Instant::now() < deadline => earlier = current,
+            Some(defect) => {
+                return Ok(Err(
+                    explain(defect, &current) + &last_lines(engine, id).await
+                ));
+            }
+        }
     }
 }
 

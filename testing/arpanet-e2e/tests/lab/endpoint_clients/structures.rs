@@ -189,3 +189,32 @@ fn a_busy_keep_alive_connection_reaches_the_new_version_before_the_grace_period_
     load.expect_no_failure("the deploy");
     assert_eq!(project.run("node1", "tail -n 1 load-0.log"), "version 2");
 }
+
+#[arpanet_live::needs(docker, current-docker, clients)]
+#[test]
+fn a_worker_that_crashes_before_it_listens_is_rolled_back() {
+    let project = Project::new(Compose::V2);
+    let worker = "image: arpanet2-lab, init: true, restart: always, command: [sh, -c, '$FIRST && exec httpd -f -p 9000']";
+    std::fs::write(
+        project.path("compose.yaml"),
+        format!("name: shop\nservices: {{worker: {{{worker}}}}}"),
+    )
+    .unwrap();
+    project.run("node1", "FIRST=true docker compose up -d");
+    let listens = || {
+        project
+            .try_run("node1", "docker exec shop-worker-1 pidof httpd")
+            .is_success()
+    };
+    wait_for_eq(true, listens);
+    let output = project.try_run("node2", "FIRST='sleep 5; false' docker compose up -d");
+    assert_contains(
+        &output.err,
+        &[
+            "its port 9000 closes",
+            "arpanet.update=start-first",
+            "shop/worker was rolled back",
+        ],
+    );
+    wait_for_eq(true, listens);
+}

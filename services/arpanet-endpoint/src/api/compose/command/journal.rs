@@ -141,6 +141,8 @@ pub(super) struct Journal {
     pub(super) stopped: BTreeMap<ContainerNameBuf, Stopped>,
     /// In the order of their creation, so each follows its dependencies.
     pub(super) created: Vec<Created>,
+    /// The ports at which the predecessors that stop first have listened, by the names of their replicas.
+    pub(super) listeners: BTreeMap<ContainerNameBuf, BTreeSet<u16>>,
     /// The keys of the containers whose start has been requested.
     pub(super) requested: BTreeSet<ContainerKeyBuf>,
     /// The keys of those that have started without a deploy.
@@ -184,6 +186,7 @@ impl Journal {
         Self {
             stopped: BTreeMap::new(),
             created: Vec::new(),
+            listeners: BTreeMap::new(),
             requested: BTreeSet::new(),
             started: BTreeSet::new(),
             refused: BTreeMap::new(),

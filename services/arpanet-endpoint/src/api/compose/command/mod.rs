@@ -13,6 +13,7 @@ mod registry;
 pub(in crate::api) mod starts;
 mod undo;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -275,6 +276,7 @@ impl Step {
         &self,
         new: &creation::Created,
         predecessor: Option<String>,
+        listeners: BTreeSet<u16>,
     ) {
         let (command, plan) = (self.command(), &new.plan);
         let nodes = command.inventories.site.nodes();
@@ -304,6 +306,7 @@ impl Step {
             journal
                 .created
                 .retain(|earlier| earlier.part.replica != part.replica);
+            journal.listeners.insert(part.replica.clone(), listeners);
             journal.created.push(Created {
                 part,
                 predecessor: predecessor.clone(),

@@ -148,9 +148,13 @@ impl Command {
         journal
             .deploys
             .insert(key.clone(), (service.clone(), Progress::Detached));
+        let listeners = journal
+            .listeners
+            .remove(container.name())
+            .unwrap_or_default();
         let (command, engine, container) = (Arc::clone(self), engine.clone(), container.clone());
         self.inventories.site.spawn(async move {
-            let verdict = readiness::watch_for_crash(&engine, container.id()).await;
+            let verdict = readiness::watch_for_crash(&engine, container.id(), &listeners).await;
             let mut journal = command.journal.lock();
             if journal.deploys.remove(&key).is_some()
                 && let Ok(Err(cause)) = verdict

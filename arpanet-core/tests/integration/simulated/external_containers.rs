@@ -192,7 +192,7 @@ async fn reports_privileged_addresses() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn aliases_are_not_services_and_ignore_health_checks() {
+async fn aliases_are_not_services_and_pass_while_a_container_starts() {
     use arpanet_core::discovery::Health::{Critical, Passing, Starting};
     let (world, nodes) = World::with_clusters(2).await;
     let spec = web("w1")
@@ -202,7 +202,7 @@ async fn aliases_are_not_services_and_ignore_health_checks() {
     for (engine, of_service, of_alias) in [
         (EngineHealth::Starting, Starting, Passing),
         (EngineHealth::Healthy, Passing, Passing),
-        (EngineHealth::Unhealthy, Critical, Passing),
+        (EngineHealth::Unhealthy, Critical, Critical),
         (EngineHealth::Paused, Critical, Critical),
     ] {
         world.set_health("0.2", &name("w1"), Some(engine)).unwrap();

@@ -29,6 +29,10 @@ async fn start(service: Service) -> SimulatedCluster {
 /// The running containers in a list, as Traefik reads it.
 async fn servers(cluster: &SimulatedCluster) -> Vec<Value> {
     let mut all = cluster.docker(2).list(serde_json::json!({})).await;
+    assert!(
+        all.iter().all(|listed| listed["State"] == "running"
+            || !listed["Names"].to_string().contains(".next-"))
+    );
     all.retain(|listed| listed["State"] == "running");
     all
 }

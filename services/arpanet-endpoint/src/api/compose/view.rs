@@ -51,7 +51,13 @@ impl Viewer {
         self.select_from_replicas(all);
         if self == Self::Tool {
             let withheld = withheld(nodes, all.iter());
-            all.retain(|listed| !withheld.contains(listed.id()));
+            // Traefik inspects each listed container later, and would route to a successor that has started in between.
+            let can_start_unready = |listed: &Container| {
+                !listed.is_running()
+                    && listed.place() != Place::Current
+                    && listed.routing_version().is_some()
+            };
+            all.retain(|listed| !withheld.contains(listed.id()) && !can_start_unready(listed));
         }
     }
 
@@ -117,9 +123,7 @@ pub(crate) fn withheld<'a, C: AnyContainer + 'a>(
     nodes: &Nodes,
     all: impl Iterator<Item = &'a C>,
 ) -> BTreeSet<ContainerIdBuf> {
-    let drained = nodes
-        .containers()
-        .filter(|known| known.is_drained() && known.is_running);
+    let drained = nodes.containers().filter(|known| known.is_drained());
     let mut ids = BTreeSet::from_iter(drained.map(|known| known.id.clone()));
     let mut services = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
     for container in all {

@@ -61,7 +61,11 @@ fn loses_no_request(compose: Compose) {
         paths.concat()
     );
     std::fs::write(project.path("nginx.conf"), config).unwrap();
-    project.run("node1", "VERSION=1 docker compose up -d");
+    // Traefik subscribes to the events after its first list, and misses a container that becomes healthy in between.
+    project.run(
+        "node1",
+        "export VERSION=1; docker compose up -d --wait web; docker compose up -d",
+    );
     for url in URLS {
         wait_for(
             url,

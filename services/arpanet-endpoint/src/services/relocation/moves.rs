@@ -175,7 +175,8 @@ async fn report_remains(
     events: &Events,
 ) -> Result<()> {
     report_ports(site, node, home, with_volumes, events)?;
-    let (nodes, from) = (site.nodes(), site.nodes().name(node));
+    let nodes = site.nodes();
+    let from = nodes.name(node);
     if let Some(engine) = nodes.engine(node).filter(|_| with_volumes) {
         for volume in engine.unused_volumes().await? {
             if !volume.is_shared() && !volume.name().ends_with(PENDING_SUFFIX) {

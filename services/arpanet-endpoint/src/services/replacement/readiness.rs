@@ -41,7 +41,8 @@ pub(super) const LOG_HEADING: &str = "The last lines of its log:";
 peer_requests! {
     /// Waits until a started container is ready, and gives it the traffic of its `former` addresses, too.
     ///
-    /// `listeners` are the ports of the previous version, if that runs, as `is_compared` states. The error in the reply is the end of a sentence about the container.
+    /// `listeners` are the ports of the previous version. `is_compared` is false if that version does not run, so that its ports are unknown.
+    /// The error in the reply is the end of a sentence about the container.
     POST "replacement/verify" since MOVES: Verify(container: ContainerIdBuf, listeners: BTreeSet<u16>, former: Vec<AppAddr>, is_compared: bool) -> Result<(), String>;
     /// Returns whether a container has passed its health check in a deploy. Its engine runs that check much later.
     POST "replacement/ready" since MOVES: IsMarkedReady(container: ContainerIdBuf) -> bool;

@@ -1,6 +1,6 @@
 //! Stops or restarts a server for a client, without a failed request.
 //!
-//! A successor takes over the addresses of its predecessor, but a stopped replica has no heir. So it first leaves ingress, DNS and the lists
+//! A successor takes over the addresses of its predecessor, but no container does that for a stopped replica. So the replica first leaves ingress, DNS and the lists
 //! of proxies, and stops when its clients have noticed that. Its own node takes these steps, so that they outlast the client.
 
 use std::sync::Arc;

@@ -14,12 +14,17 @@ use ipnet::Ipv4Net;
 use crate::claims::Claims;
 use crate::container_links::{find_container_end, is_container_link, link_name};
 use crate::router::Router;
+use crate::routing_policy::lookup;
 use crate::routing_state::RoutingState;
 
 /// Lowest metric of routes in a container. Routes of the image have lower metrics and win.
 const MIN_METRIC: u32 = 1000;
 /// Added to the metric of routes that lead to a rejection, so that a flat or plugin address of the same container wins.
 const REJECTED_METRIC: u32 = 1_000_000;
+/// A container with several links has a routing table for each one. The index of the link is added to this number.
+const FIRST_LINK_TABLE: u32 = 41_700;
+/// Before the rules of ingress, and the rule for the main table.
+const REPLY_PRIORITY: u32 = 31_900;
 
 /// Returns the prefixes that a link routes through the router, and what it adds to their metric.
 fn routed_prefixes(addr: AttachAddr, claims: &Claims) -> (Vec<Ipv4Net>, u32) {
@@ -60,6 +65,12 @@ pub(crate) async fn set_container_routes(
             .map(|to| route_to(*to).metric(metric).via(ROUTER_ADDRESS).onlink()),
     );
     container_net.set_routes(&routes).await?;
+    let is_other_way = |route: &Route| {
+        route.destination == ROUTER_ADDRESS.into() && route.link.as_ref() != Some(&link.name)
+    };
+    if existing.iter().any(is_other_way) {
+        route_replies(container_net, link, ip).await?;
+    }
     // This also replaces the routes that a container engine has added to an endpoint, whose metric 0 would precede a flat address.
     let is_current =
         |route: &Route| prefixes.contains(&route.destination) && route.metric == metric;
@@ -68,6 +79,22 @@ pub(crate) async fn set_container_routes(
             && !is_current(route)
     });
     container_net.delete_routes(&existing).await
+}
+
+/// Sends the replies to health checks through the link that has their source address. The router drops them on the container's other links.
+async fn route_replies(container_net: &Netlink, link: &Link, ip: Ipv4Addr) -> Result<()> {
+    let table = FIRST_LINK_TABLE.saturating_add(link.index);
+    let route = Route::new(ROUTER_ADDRESS.into())
+        .link(&link.name)
+        .table(table);
+    container_net.set_routes(&[route]).await?;
+    container_net
+        .add_rule(
+            &lookup(REPLY_PRIORITY, table)
+                .from(ip.into())
+                .to(ROUTER_ADDRESS.into()),
+        )
+        .await
 }
 
 impl Router {

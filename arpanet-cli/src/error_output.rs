@@ -94,3 +94,22 @@ pub fn strip_error_prefix(stderr: &[u8]) -> String {
     let text = text.trim_end();
     text.strip_prefix("error: ").unwrap_or(text).to_owned()
 }
+
+/// Replaces a hint of the service API that names a route.
+pub(crate) fn with_command_hint(error: Error) -> Error {
+    let route = error
+        .hint()
+        .and_then(|hint| hint.split_once(" /v1/")?.1.split(' ').next());
+    let hint = match route.map(|route| route.strip_prefix("deployments/")?.strip_suffix("/history"))
+    {
+        None => return error,
+        Some(Some(service)) => format!("arpanet2 history {service} lists its revisions"),
+        Some(None) if error.kind() == ErrorKind::Incompatible => {
+            "run arpanet2 upgrade on each host with an earlier version".to_owned()
+        }
+        Some(None) => {
+            "arpanet2 status lists the nodes and the services, with their problems".to_owned()
+        }
+    };
+    error.with_hint(hint)
+}

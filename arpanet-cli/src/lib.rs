@@ -127,8 +127,12 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Events(args) => commands::events::run(context, &args).await,
         Command::Label(args) => commands::label::run(context, args).await,
         Command::Services(args) => commands::services::list(context, &args).await,
-        Command::History { service } => commands::history::run(context, &service).await,
-        Command::Rollback(args) => commands::rollback::run(context, &args).await,
+        Command::History { service } => commands::history::run(context, &service)
+            .await
+            .map_err(error_output::with_command_hint),
+        Command::Rollback(args) => commands::rollback::run(context, &args)
+            .await
+            .map_err(error_output::with_command_hint),
         Command::Networks(args) => commands::networks::run(context, args).await,
         Command::Ingress => commands::ingress::run(context).await,
         Command::Resolve { name } => commands::services::resolve(context, &name).await,
@@ -139,7 +143,9 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Pull { image, node } => commands::pull::run(context, image, node).await,
         Command::Push { image, nodes } => commands::push::run(context, &image, &nodes).await,
         Command::Ps(args) => commands::containers::ps(context, &args).await,
-        Command::Logs(args) => commands::logs::run(context, &args).await,
+        Command::Logs(args) => commands::logs::run(context, &args)
+            .await
+            .map_err(error_output::with_command_hint),
         Command::Exec(args) => return commands::exec::run(context, args).await,
         Command::Rm(args) => commands::containers::rm(context, &args).await,
         Command::Attach(args) => commands::containers::attach(context, &args).await,

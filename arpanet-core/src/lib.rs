@@ -7,6 +7,7 @@ pub mod application;
 pub mod blocking;
 pub mod claim;
 pub mod cluster;
+pub mod cluster_api;
 pub mod constraint;
 pub mod deployment;
 pub mod discovery;
@@ -34,6 +35,7 @@ pub mod runtime;
 #[cfg(feature = "schema")]
 mod schema;
 pub mod task;
+mod time_format;
 pub mod transport;
 #[doc(hidden)]
 pub mod unstructured;
@@ -46,6 +48,8 @@ pub use self::addr::{AppAddr, AppNet, NodeAddr, SystemSubnet};
 pub use self::claim::Claim;
 #[doc(inline)]
 pub use self::cluster::Cluster;
+#[doc(inline)]
+pub use self::cluster_api::ClusterApi;
 #[doc(inline)]
 pub use self::deployment::Deployments;
 #[doc(inline)]

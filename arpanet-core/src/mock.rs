@@ -41,6 +41,7 @@ pub use mockall::{Sequence, predicate};
 
 pub use crate::admission::{MockAdmission, MockAdmissionPolicy, MockMembershipStore};
 pub use crate::cluster::MockSubsystem;
+pub use crate::cluster_api::MockClusterApi;
 pub use crate::deployment::MockDeployments;
 pub use crate::discovery::MockDiscovery;
 pub use crate::health::MockProber;

@@ -526,6 +526,11 @@ pub trait Overlay: fmt::Debug + Send + Sync + 'static {
         Ok(BTreeMap::new())
     }
 
+    /// Returns the ports that this host never forwards for ingress, such as that of SSH. With the default, no deploy is refused for them.
+    fn reserved_ports(&self) -> BTreeSet<PublicPort> {
+        BTreeSet::new()
+    }
+
     /// Returns the number of connections and UDP flows that this host has forwarded on each port of the plan.
     async fn ingress_connections(&self) -> Result<BTreeMap<PublicPort, u64>> {
         Ok(BTreeMap::new())

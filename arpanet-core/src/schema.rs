@@ -8,7 +8,7 @@ use crate::addr::PluginBlock;
 use crate::admission::PasswordVerifier;
 use crate::cluster::EventId;
 use crate::ingress::{IngressPort, PublicPort};
-use crate::network::NetworkId;
+use crate::network::{Destination, NetworkId};
 use crate::roster::NodeRef;
 use crate::runtime::{Mount, NetRequest, Probe, PublishedPort};
 use crate::{
@@ -37,6 +37,7 @@ macro_rules! inline_schemas {
 const LABEL: &str = "^[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?$";
 
 inline_schemas! {
+    Destination: { "type": "string", "examples": ["192.168.8.0/24", "192.168.8.50:5432"] },
     NodeAddr: { "type": "string", "pattern": "^[0-9]{1,3}\\.[0-9]{1,3}$", "examples": ["0.1"] },
     NodeRef: { "type": "string", "minLength": 1, "examples": ["0.1", "node1"] },
     NodeName: { "type": "string", "pattern": LABEL, "examples": ["node1"] },

@@ -37,6 +37,8 @@ pub struct EngineSettings {
     pub disables_userland_proxy: bool,
     /// Whether `firewall-backend` is `nftables`.
     pub uses_nftables: bool,
+    /// Whether the logs of containers have a limit of size by default (`max-size` in `log-opts`).
+    pub limits_logs: bool,
 }
 
 impl EngineSettings {
@@ -128,6 +130,12 @@ impl EngineSettings {
             disables_masquerading: is_false("ip-masq"),
             disables_userland_proxy: is_false("userland-proxy"),
             uses_nftables: values("firewall-backend", "firewall-backend") == ["nftables"],
+            limits_logs: (file["log-opts"]["max-size"].as_str().into_iter())
+                .chain(
+                    option_values(command_line, "log-opt")
+                        .filter_map(|option| option.strip_prefix("max-size=")),
+                )
+                .any(|size| size != "-1"),
         }
     }
 }
@@ -156,16 +164,18 @@ mod tests {
             disables_masquerading: true,
             disables_userland_proxy: true,
             uses_nftables: true,
+            limits_logs: true,
         };
         let file = json!({
             "dns": ["192.0.2.53", "2001:db8::53"], "dns-search": ["corp"], "dns-opts": ["ndots:2"], "ip": "127.0.0.1",
             "default-address-pools": [{"base": "10.200.0.0/16", "size": 24}],
             "default-network-opts": {"bridge": {"mtu": "1400"}, "overlay": {"mtu": "1300"}},
             "iptables": false, "ip-masq": false, "userland-proxy": false, "firewall-backend": "nftables",
+            "log-opts": {"max-size": "10m"},
         });
         assert_eq!(EngineSettings::parse(&file, &[]), expected);
         let options = from_options(
-            "dockerd --dns 192.0.2.53 --dns=2001:db8::53 --dns-search corp --dns-opt=ndots:2 --ip 127.0.0.1
+            "dockerd --log-opt max-size=10m --dns 192.0.2.53 --dns=2001:db8::53 --dns-search corp --dns-opt=ndots:2 --ip 127.0.0.1
             --default-address-pool size=24,base=10.200.0.0/16 --default-network-opt bridge=mtu=1400
             --iptables=false --ip-masq=0 --userland-proxy=False --firewall-backend nftables",
         );

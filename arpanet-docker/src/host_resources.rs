@@ -9,8 +9,8 @@ use crate::error::backend_error;
 /// Parts of the messages with which engines report a port of another container or process.
 const PORT_IN_USE_MESSAGES: [&str; 2] = ["port is already allocated", "address already in use"];
 
-/// Returns the engine's settings for the mounts, ports and limits of a container.
-pub(crate) fn host_config(spec: &ContainerSpec) -> HostConfig {
+/// Adds the mounts, ports and limits of a container to other settings for the engine.
+pub(crate) fn host_config(spec: &ContainerSpec, others: HostConfig) -> HostConfig {
     // With `Binds`, the engine would create a missing path, and hide a mistyped one.
     let mounts = spec.mounts.iter().map(|mount| Mount {
         typ: Some(match mount.is_volume() {
@@ -37,7 +37,7 @@ pub(crate) fn host_config(spec: &ContainerSpec) -> HostConfig {
         port_bindings: (!ports.is_empty()).then_some(ports),
         memory: memory.map(u64::cast_signed),
         nano_cpus: spec.millicpus.map(|milli| i64::from(milli) * 1_000_000),
-        ..HostConfig::default()
+        ..others
     }
 }
 

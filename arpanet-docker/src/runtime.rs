@@ -400,6 +400,7 @@ impl Runtime for DockerRuntime {
             .with_mounts()
             .with_ports()
             .with_limits()
+            .with_engine_options()
     }
 
     async fn pull(&self, request: &PullRequest) -> Result<Pull> {

@@ -90,7 +90,16 @@ pub(crate) fn create_body(
         _ => RestartPolicyNameEnum::NO,
     };
     let dns = spec.dns.iter().map(ToString::to_string).collect();
-    let resources = host_resources::host_config(spec);
+    let mut options: ContainerCreateBody = serde_json::from_value(spec.to_docker_options())
+        .map_err(|error| {
+            backend_error(
+                ErrorKind::InvalidInput,
+                "the engine cannot have these settings",
+            )
+            .with_source(error)
+        })?;
+    let resources =
+        host_resources::host_config(spec, options.host_config.take().unwrap_or_default());
     let ports = resources.port_bindings.as_ref();
     Ok(ContainerCreateBody {
         exposed_ports: ports.map(|ports| ports.keys().cloned().collect()),
@@ -113,7 +122,7 @@ pub(crate) fn create_body(
             dns_search: non_empty(spec.dns_search.clone()),
             ..resources
         }),
-        ..ContainerCreateBody::default()
+        ..options
     })
 }
 

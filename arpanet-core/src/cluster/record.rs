@@ -39,6 +39,8 @@ pub(super) const LEGACY_REQUEST_KEY: &str = "docker-network/wanted";
 /// Key of the addresses that a host uses without arpanet2.
 pub(super) const HOST_PREFIXES_KEY: &str = "host-prefixes";
 
+/// Key of the IPv4 addresses of a host outside of the overlay.
+pub(super) const HOST_ADDRESSES_KEY: &str = "host-addresses";
 /// Key of the networks in which a host's engine differs from the cluster.
 pub(super) const ENGINE_NETWORKS_KEY: &str = "engine-networks";
 

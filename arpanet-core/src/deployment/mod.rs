@@ -18,23 +18,30 @@
 
 mod history;
 mod operation;
+mod requests;
 mod results;
 mod spec;
+mod untrusted;
 
 use std::fmt;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures_util::stream::BoxStream;
 
 pub use self::history::{PastVersion, Revision, RollbackRequest};
 pub use self::operation::{Operation, Update};
+pub use self::requests::{ApplyRequest, CommandRequest, ExecRequest};
 pub use self::results::{
     Applied, ApplyEvent, ApplyStage, ChangeKind, Deployment, LogLine, Manager, PlannedChange,
-    Replica, ServiceRemoval, VolumeStatus,
+    Replica, ReplicaUsage, ServiceRemoval, VolumeStatus,
 };
-pub use self::spec::{ApplyRequest, CommandRequest, FileSpec, ServiceSpec};
-use crate::runtime::LogOptions;
+pub use self::spec::{FileSpec, ServiceSpec};
+use crate::runtime::{Exec, LogOptions};
 use crate::{Error, ErrorKind, Result};
+
+/// The bytes of an image as `docker save` writes them.
+pub type ImageArchive = BoxStream<'static, std::io::Result<Bytes>>;
 
 /// Deploys services on the Docker engines of a cluster. Any node with Docker can do that, and all give the same results.
 ///
@@ -73,16 +80,60 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// - [`Unavailable`](crate::ErrorKind::Unavailable) if the data of the service is on an unreachable node, or a node fails meanwhile
     async fn apply_with(&self, request: &ApplyRequest) -> Result<Operation<ApplyEvent, Applied>>;
 
+    /// Gives a service this number of replicas, from 1 to 200, with its current revision. Stopped replicas start.
+    ///
+    /// Turns, cancellation and a second call are as for [`apply_with`](Self::apply_with).
+    ///
+    /// # Errors
+    /// Those of [`apply_with`](Self::apply_with) and of [`history`](Self::history).
+    async fn scale(&self, name: &str, replicas: u32) -> Result<Operation<ApplyEvent, Applied>> {
+        let _ = (name, replicas);
+        Err(not_implemented("scale"))
+    }
+
+    /// Stops all replicas after their last request. The service keeps its spec, history and volumes, and stays stopped, also after a reboot.
+    ///
+    /// The replicas of an unreachable node stop when it returns. The call continues if the caller drops the operation. A second call does nothing.
+    ///
+    /// # Errors
+    /// Those of [`history`](Self::history), and [`Conflict`](crate::ErrorKind::Conflict) if the service belongs to Compose.
+    async fn stop(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        let _ = name;
+        Err(not_implemented("stop"))
+    }
+
+    /// Starts the stopped replicas of a service, and waits until they are ready. This equals [`scale`](Self::scale) with their present number.
+    ///
+    /// # Errors
+    /// Those of [`scale`](Self::scale).
+    async fn start(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        let _ = name;
+        Err(not_implemented("start"))
+    }
+
+    /// Restarts the replicas one at a time, each after its last request. The next one waits until that is ready. Stopped replicas start.
+    ///
+    /// The call continues if the caller drops the operation. A second call restarts them again.
+    ///
+    /// # Errors
+    /// Those of [`stop`](Self::stop). After these two errors of the operation, the further replicas keep running:
+    /// - [`NotReady`](crate::ErrorKind::NotReady) if a replica does not become ready
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if its node is unreachable
+    async fn restart(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        let _ = name;
+        Err(not_implemented("restart"))
+    }
+
     /// Returns the state and the version of a service. The replicas of an unreachable node have their last known state.
     ///
     /// # Errors
-    /// [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist.
+    /// [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist, and has no running command.
     async fn get(&self, name: &str) -> Result<Deployment>;
 
     /// Returns all services, sorted by name. Services of Compose are included.
     async fn list(&self) -> Result<Vec<Deployment>>;
 
-    /// Returns the output of all replicas. With `follow`, it includes later replicas, and ends when the service is removed.
+    /// Returns the output of all replicas and of running commands. With `follow`, it includes later replicas, and ends when the service is removed.
     ///
     /// `tail` counts for each replica. The lines of one replica are in order. Dropping the stream ends it.
     ///
@@ -93,6 +144,17 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
         name: &str,
         options: LogOptions,
     ) -> Result<BoxStream<'static, Result<LogLine>>>;
+
+    /// Measures the processor time and the memory of each running replica and command, sorted by name. That takes 1 to 2 s.
+    ///
+    /// The containers of unreachable nodes are missing.
+    ///
+    /// # Errors
+    /// [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist.
+    async fn usage(&self, name: &str) -> Result<Vec<ReplicaUsage>> {
+        let _ = name;
+        Err(not_implemented("usage"))
+    }
 
     /// Returns the spec of the current revision, with the desired number of replicas.
     ///
@@ -155,8 +217,48 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// The operation has the errors of an [`apply`](Self::apply_with) for images, networks and nodes. After
-    /// [`Unavailable`](crate::ErrorKind::Unavailable), the command can still be running.
+    /// [`Unavailable`](crate::ErrorKind::Unavailable), the command can still be running. It fails as [`Timeout`](crate::ErrorKind::Timeout)
+    /// if the command was stopped at its [timeout](field@CommandRequest::timeout).
     async fn run(&self, request: &CommandRequest) -> Result<Operation<LogLine, i32>>;
+
+    /// Same as [`run`](Self::run), with standard input, and with a terminal of this size in columns and rows.
+    ///
+    /// Dropping both channels kills the command. After its timeout, it has the exit code of its stop. If the connection to its node is lost,
+    /// the output ends without an exit code.
+    ///
+    /// # Errors
+    /// Those of the operation of [`run`](Self::run), up to the command's start.
+    async fn run_interactive(
+        &self,
+        request: &CommandRequest,
+        terminal: Option<(u16, u16)>,
+    ) -> Result<Exec> {
+        let _ = (request, terminal);
+        Err(not_implemented("run_interactive"))
+    }
+
+    /// Runs a command in a running replica of a service, with standard input. Dropping both channels kills the command.
+    ///
+    /// # Errors
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if the service or the requested replica does not exist
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if no such replica runs on a reachable node
+    /// - [`InvalidInput`](crate::ErrorKind::InvalidInput) if the container lacks the program
+    async fn exec(&self, name: &str, request: &ExecRequest) -> Result<Exec> {
+        let _ = (name, request);
+        Err(not_implemented("exec"))
+    }
+
+    /// Loads one image into the cluster under this name, and returns its id. The names in the archive are ignored.
+    ///
+    /// The archive can have gzip. A name such as `shop.apps.internal/web:1` belongs to the project `shop`: no untrusted service of another
+    /// project can use it, and it is removed with the project's last service. A cancelled call loads nothing, and a second call replaces the image.
+    ///
+    /// # Errors
+    /// [`InvalidInput`](crate::ErrorKind::InvalidInput) for an invalid name, and unless the archive has exactly one complete image.
+    async fn upload_image(&self, name: &str, archive: ImageArchive) -> Result<String> {
+        let _ = (name, archive);
+        Err(not_implemented("upload_image"))
+    }
 
     /// Stops and removes the replicas and commands of a service. Its volumes stay unless `with_volumes` is set. A second call does nothing.
     ///

@@ -1,13 +1,14 @@
 //! The state of services, and the progress and the results of the calls for them. None of these has a variable or a file of a spec.
 
 use std::fmt;
+use std::time::SystemTime;
 
 use derive_more::{Constructor, Display};
 use serde::{Deserialize, Serialize};
 
-use crate::NodeAddr;
 use crate::application::{Deploy, ServingState};
 use crate::runtime::OutputStream;
+use crate::{NodeAddr, time_format};
 
 /// A service as it exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +28,9 @@ pub struct Deployment {
     /// The replacement of its containers, while one is under way.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deploy: Option<Deploy>,
+    /// The containers of its commands that have not ended, sorted by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub commands: Vec<Replica>,
 }
 
 impl Deployment {
@@ -43,6 +47,7 @@ impl Deployment {
             running: 0,
             replicas: Vec::new(),
             deploy: None,
+            commands: Vec::new(),
         }
     }
 }
@@ -122,6 +127,10 @@ pub enum ChangeKind {
     Recreate,
     /// A stopped replica starts.
     Start,
+    /// A replica stops after its last request, and stays.
+    Stop,
+    /// A replica stops after its last request, and starts again.
+    Restart,
     /// A replica is removed after its last request.
     Remove,
     /// A change of a later version.
@@ -129,8 +138,8 @@ pub enum ChangeKind {
     Unknown,
 }
 
-/// The progress of an `apply`.
-#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+/// The progress of an `apply`. A comparison ignores the time.
+#[derive(Debug, Clone, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ApplyEvent {
@@ -140,6 +149,42 @@ pub struct ApplyEvent {
     pub subject: String,
     /// The node on which the step happens.
     pub node: NodeAddr,
+    /// When it has begun, in JSON as in RFC 3339. An agent of version 0.1.4 sends none.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        with = "time_format::rfc3339"
+    )]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub time: Option<SystemTime>,
+}
+
+impl ApplyEvent {
+    /// Creates an event with the present time.
+    #[must_use]
+    pub fn now(stage: ApplyStage, subject: &str, node: NodeAddr) -> Self {
+        Self {
+            time: Some(SystemTime::now()),
+            ..Self::new(stage, subject.to_owned(), node)
+        }
+    }
+
+    /// Creates an event without a time.
+    #[must_use]
+    pub const fn new(stage: ApplyStage, subject: String, node: NodeAddr) -> Self {
+        Self {
+            stage,
+            subject,
+            node,
+            time: None,
+        }
+    }
+}
+
+impl PartialEq for ApplyEvent {
+    fn eq(&self, other: &Self) -> bool {
+        (self.stage, &self.subject, self.node) == (other.stage, &other.subject, other.node)
+    }
 }
 
 impl fmt::Display for ApplyEvent {
@@ -174,8 +219,8 @@ pub enum ApplyStage {
     Unknown,
 }
 
-/// A line that a container has written.
-#[derive(Debug, Clone, PartialEq, Eq, Display, Constructor, Serialize, Deserialize)]
+/// A line that a container has written. A comparison ignores the time.
+#[derive(Debug, Clone, Eq, Display, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[display("{replica} | {text}")]
 #[non_exhaustive]
@@ -188,6 +233,50 @@ pub struct LogLine {
     pub stream: OutputStream,
     /// The text, without the line break. Invalid UTF-8 is replaced, and engines split a line after 16 KiB.
     pub text: String,
+    /// When its engine has received it, by the clock of that host, in JSON as in RFC 3339. An agent of version 0.1.4 sends none.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        with = "time_format::rfc3339"
+    )]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub time: Option<SystemTime>,
+}
+
+impl LogLine {
+    /// Creates a line without a time.
+    #[must_use]
+    pub const fn new(replica: String, node: NodeAddr, stream: OutputStream, text: String) -> Self {
+        Self {
+            replica,
+            node,
+            stream,
+            text,
+            time: None,
+        }
+    }
+}
+
+impl PartialEq for LogLine {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.replica, self.node, self.stream, &self.text)
+            == (&other.replica, other.node, other.stream, &other.text)
+    }
+}
+
+/// What a running replica or command uses.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ReplicaUsage {
+    /// The container's name.
+    pub replica: String,
+    /// Its node.
+    pub node: NodeAddr,
+    /// Its processor time during about one second, in thousandths of one processor.
+    pub millicpus: u32,
+    /// Its memory in bytes, without the cached files that the kernel can drop. `docker stats` prints the same value.
+    pub memory_bytes: u64,
 }
 
 /// The result of the removal of a service.

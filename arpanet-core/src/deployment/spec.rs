@@ -1,4 +1,4 @@
-//! The descriptions of services and of the calls for them.
+//! The descriptions of services.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,8 +7,9 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use derive_setters::Setters;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::runtime::{ContainerSpec, RegistryCredentials};
-use crate::{Error, ErrorKind, ExactName, Result};
+use crate::network::Destination;
+use crate::runtime::{ContainerSpec, NetRequest};
+use crate::{Error, ErrorKind, ExactName, Result, label, time_format};
 
 /// A description of a service.
 ///
@@ -54,7 +55,28 @@ pub struct ServiceSpec {
     pub stop_first: bool,
     /// The time in which a new replica must become ready, at most an hour. The default is 2 minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "time_format::duration")]
+    #[cfg_attr(
+        feature = "schema",
+        schemars(with = "Option<time_format::DurationInput>")
+    )]
     pub ready_timeout: Option<Duration>,
+    /// Whether it runs code that you do not trust, such as that of a customer. Its nodes need Docker 28.
+    ///
+    /// It then reaches only its own networks, DNS, the internet and its `egress`. It gets few capabilities, and limits for memory, processes
+    /// and files. Paths of hosts, ports, fixed addresses, privileged labels and the private images of other projects are refused.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub untrusted: bool,
+    /// The private addresses that an untrusted service can reach, at most 64. A host of the cluster needs an item with a port.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[setters(skip)]
+    pub egress: Vec<Destination>,
+    /// A router as `PROJECT/SERVICE`, which then reaches this service as `SERVICE.PROJECT.apps.internal`. Its nodes need Docker 28.
+    ///
+    /// The replicas join the router's network, in which they only accept connections. No container of the router changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[setters(into)]
+    pub open_to: Option<String>,
 }
 
 const fn one_replica() -> u32 {
@@ -113,6 +135,14 @@ impl ServiceSpec {
     pub const MAX_BYTES: usize = 1 << 20;
     /// The limit of [`files`](Self::files).
     pub const MAX_FILES: usize = 256;
+    /// The limit of [`egress`](field@Self::egress).
+    pub const MAX_EGRESS: usize = 64;
+    /// The limit of the names and values of all labels of its container, in bytes.
+    pub const MAX_LABEL_BYTES: usize = 64 << 10;
+    /// The domain of the names that belong to projects: those of [opened services](field@Self::open_to), and of [images](super::Deployments::upload_image).
+    pub const PROJECT_DOMAIN: &str = "apps.internal";
+    /// The part of a record that remains for the aliases or the tags of a container.
+    const MAX_NAME_BYTES: usize = 14 << 10;
     /// Leaves room for the number of a replica in the name of its container.
     const MAX_NAME_LENGTH: usize = 76;
 
@@ -128,6 +158,9 @@ impl ServiceSpec {
             files: Vec::new(),
             stop_first: false,
             ready_timeout: None,
+            untrusted: false,
+            egress: Vec::new(),
+            open_to: None,
         }
     }
 
@@ -135,6 +168,13 @@ impl ServiceSpec {
     #[must_use]
     pub fn file(mut self, path: impl Into<String>, content: impl Into<Vec<u8>>) -> Self {
         self.files.push(FileSpec::new(path, content));
+        self
+    }
+
+    /// Lets an untrusted service reach a private address.
+    #[must_use]
+    pub fn egress(mut self, destination: Destination) -> Self {
+        self.egress.push(destination);
         self
     }
 
@@ -177,7 +217,81 @@ impl ServiceSpec {
             return Err(invalid(message, "put large files into the image"));
         }
         self.validate_container()?;
+        self.validate_untrusted()?;
+        self.validate_connections()?;
+        self.validate_sizes(project)?;
         self.validate_files()
+    }
+
+    fn validate_connections(&self) -> Result<()> {
+        let (name, container) = (&self.name, &self.container);
+        let mut nets = container.nets.iter();
+        let has_fixed_address = nets.any(|net| matches!(net, NetRequest::Addr(_)))
+            || container.labels.contains_key(label::IP);
+        self.open_to
+            .as_deref()
+            .map(Self::split_name)
+            .transpose()
+            .map_err(|error| error.context("open_to is invalid"))?;
+        let (problem, hint) = if has_fixed_address && self.replicas > 1 {
+            (
+                "has several replicas, which cannot share the fixed address in nets",
+                "set replicas to 1, or list the network without an address",
+            )
+        } else if !self.egress.is_empty() && !self.untrusted {
+            (
+                "has egress, which has no effect on a trusted service",
+                "set untrusted, or remove egress",
+            )
+        } else if self.open_to.is_some() && name.contains('_') {
+            // DNS falls back to the other spelling, so `a-b` could get the requests for `a_b`.
+            (
+                "cannot have open_to, because its name has an underscore",
+                "use hyphens",
+            )
+        } else if container.read_only && !self.files.is_empty() {
+            (
+                "cannot have files, because its container is read_only",
+                "put them into the image or into env",
+            )
+        } else {
+            return Ok(());
+        };
+        Err(invalid(format!("{name} {problem}"), hint))
+    }
+
+    fn validate_sizes(&self, project: &str) -> Result<()> {
+        let container = &self.container;
+        let networks = container.nets.iter().map(|net| net.to_string().len());
+        let network_bytes = networks.fold(project.len() + "_default".len(), usize::max);
+        // A record has each alias with and without the name of its network, in two spellings, and with the punctuation of JSON.
+        let aliases = container
+            .aliases
+            .iter()
+            .map(|alias| 2 * (2 * alias.as_str().len() + network_bytes + 7));
+        let tags = container.service.iter().flat_map(|service| &service.tags);
+        let tags = tags
+            .map(|tag| tag.as_str().len() + 3)
+            .chain(container.labels.get(label::TAGS).map(|list| 2 * list.len()));
+        let labels = container
+            .labels
+            .iter()
+            .map(|(name, value)| name.len() + value.len());
+        let (field, hint) = if aliases.sum::<usize>() > Self::MAX_NAME_BYTES {
+            ("aliases", "32 of any length fit into a record")
+        } else if tags.sum::<usize>() > Self::MAX_NAME_BYTES {
+            ("tags", "100 of any length fit into a record")
+        } else if labels.sum::<usize>() > Self::MAX_LABEL_BYTES {
+            ("labels", "their names and values can have 64 KiB in all")
+        } else if self.egress.len() > Self::MAX_EGRESS {
+            (
+                "items in egress",
+                "the limit is 64; list networks in place of single addresses",
+            )
+        } else {
+            return Ok(());
+        };
+        Err(invalid(format!("{} has too many {field}", self.name), hint))
     }
 
     fn validate_container(&self) -> Result<()> {
@@ -199,7 +313,7 @@ impl ServiceSpec {
             ));
         }
         container.validate_for_engine()?;
-        container.validate_host_resources()
+        self.effective_container().validate_host_resources()
     }
 
     fn validate_files(&self) -> Result<()> {
@@ -227,70 +341,6 @@ fn invalid_name(name: &str) -> Error {
         format!("{:?} is not the name of a service", Error::sanitize(name)),
         "write PROJECT/SERVICE, as in shop/web, with at most 75 letters, digits, - and _; each part has at most 63, and has a letter or digit at both ends",
     )
-}
-
-/// A request to create, update or scale a service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[setters(strip_option)]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct ApplyRequest {
-    /// The service.
-    #[setters(skip)]
-    pub spec: ServiceSpec,
-    /// The version that the service must have, or `absent` if it must not exist. This needs a majority of the nodes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[setters(into)]
-    pub expected_version: Option<String>,
-    /// Whether only the plan is returned. The plan depends on the image, so that is still pulled.
-    #[serde(default)]
-    pub dry_run: bool,
-    /// Credentials for the registry of the image. No node stores them on its disk.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub credentials: Option<RegistryCredentials>,
-}
-
-impl ApplyRequest {
-    /// Creates a request that applies the spec, whichever version the service has.
-    #[must_use]
-    pub const fn new(spec: ServiceSpec) -> Self {
-        Self {
-            spec,
-            expected_version: None,
-            dry_run: false,
-            credentials: None,
-        }
-    }
-}
-
-/// A request to run a command once.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[setters(generate = false, strip_option)]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct CommandRequest {
-    /// The service in whose image and networks the command runs.
-    pub spec: ServiceSpec,
-    /// The command and its arguments. They follow the entrypoint of the image.
-    pub command: Vec<String>,
-    /// Credentials for the registry of the image. No node stores them on its disk.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[setters(generate)]
-    pub credentials: Option<RegistryCredentials>,
-}
-
-impl CommandRequest {
-    /// Creates a request without credentials.
-    #[must_use]
-    pub fn new<S: Into<String>>(spec: &ServiceSpec, command: impl IntoIterator<Item = S>) -> Self {
-        Self {
-            spec: spec.clone(),
-            command: command.into_iter().map(Into::into).collect(),
-            credentials: None,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -17,11 +17,15 @@ pub(crate) struct ServiceKey {
     pub(crate) name: String,
     /// `None` stands for a flat address.
     pub(crate) networks: BTreeSet<Option<AppNet>>,
+    /// `PROJECT/SERVICE` for a container of the cluster endpoint. Its versions share their ports, also after a change of the other fields.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unit: Option<String>,
 }
 
 impl ServiceKey {
     pub(crate) fn matches(&self, other: &Self) -> bool {
-        self.name == other.name && !self.networks.is_disjoint(&other.networks)
+        (self.unit.is_some() && self.unit == other.unit)
+            || (self.name == other.name && !self.networks.is_disjoint(&other.networks))
     }
 }
 

@@ -6,7 +6,7 @@ use super::{CHECK, FOR_ENDPOINT, is_for_endpoint, is_parsed, parsed_labels, shor
 
 const PREFIX: &str = "arpanet.";
 /// Labels that arpanet2 itself puts on containers, without [`PREFIX`].
-const INTERNAL: [&str; 8] = [
+const INTERNAL: [&str; 9] = [
     "addresses",
     "logical-time",
     "original-name",
@@ -15,6 +15,7 @@ const INTERNAL: [&str; 8] = [
     "ready",
     "sidecar",
     "spec",
+    "timeout",
 ];
 /// Names that other tools use, and the labels with that meaning.
 const SYNONYMS: [(&str, &str); 8] = [

@@ -3,6 +3,7 @@
 //! [`Cluster::create_network`](crate::Cluster::create_network) creates a network, and
 //! [`Cluster::network_list`](crate::Cluster::network_list) describes all of them.
 
+mod confinement;
 mod subnet_pool;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,9 @@ use derive_more::{Constructor, Display};
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
+pub use self::confinement::Destination;
+#[doc(hidden)]
+pub use self::confinement::{Confinement, EgressFilter};
 pub use self::subnet_pool::SubnetPool;
 use crate::addr::serde_through_string;
 use crate::{AppNet, Error, ErrorKind, NodeAddr, Result};

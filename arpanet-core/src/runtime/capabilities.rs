@@ -29,6 +29,9 @@ pub struct RuntimeCapabilities {
     /// Whether the memory and the CPU time of containers can be limited.
     #[serde(default)]
     pub limits: bool,
+    /// Whether containers can have an entrypoint, capabilities, a read-only root and the other settings of a container engine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub engine_options: bool,
 }
 
 impl RuntimeCapabilities {
@@ -46,6 +49,7 @@ impl RuntimeCapabilities {
             mounts: false,
             ports: false,
             limits: false,
+            engine_options: false,
         }
     }
 
@@ -70,6 +74,13 @@ impl RuntimeCapabilities {
         self
     }
 
+    /// Enables an entrypoint, capabilities and the other settings of a container engine.
+    #[must_use]
+    pub const fn with_engine_options(mut self) -> Self {
+        self.engine_options = true;
+        self
+    }
+
     /// Checks the mounts, published ports and limits of a spec. `backend` is the [name](super::Runtime::name) of the backend.
     ///
     /// # Errors
@@ -82,6 +93,8 @@ impl RuntimeCapabilities {
             "publish ports"
         } else if !self.limits && spec.has_limits() {
             "limit memory or CPU time"
+        } else if !self.engine_options && spec.has_engine_options() {
+            "set an entrypoint, capabilities, or other options of Docker"
         } else {
             return spec.validate_host_resources();
         };

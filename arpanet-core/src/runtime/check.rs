@@ -8,6 +8,8 @@ use std::time::Duration;
 use derive_setters::Setters;
 use serde::{Deserialize, Serialize};
 
+use crate::time_format;
+
 use crate::addr::serde_through_string;
 use crate::{Error, ErrorKind, Result};
 
@@ -148,9 +150,19 @@ pub struct Check {
     pub probe: Probe,
     /// Interval of the probes; the default is 10 s.
     #[serde(default)]
+    #[serde(deserialize_with = "time_format::duration")]
+    #[cfg_attr(
+        feature = "schema",
+        schemars(with = "Option<time_format::DurationInput>")
+    )]
     pub interval: Option<Duration>,
     /// Time limit of a probe; the default is 3 s.
     #[serde(default)]
+    #[serde(deserialize_with = "time_format::duration")]
+    #[cfg_attr(
+        feature = "schema",
+        schemars(with = "Option<time_format::DurationInput>")
+    )]
     pub timeout: Option<Duration>,
     /// Consecutive passes until the check passes; the default is 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -160,6 +172,11 @@ pub struct Check {
     pub fall: Option<NonZeroU32>,
     /// Time after the container's start in which failures are ignored; the default is 30 s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "time_format::duration")]
+    #[cfg_attr(
+        feature = "schema",
+        schemars(with = "Option<time_format::DurationInput>")
+    )]
     pub start_period: Option<Duration>,
 }
 

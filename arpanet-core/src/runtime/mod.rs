@@ -7,6 +7,7 @@ mod capabilities;
 mod check;
 mod host;
 mod mount;
+mod options;
 mod pull;
 mod spec;
 
@@ -26,6 +27,9 @@ pub use self::capabilities::RuntimeCapabilities;
 pub use self::check::{Check, EngineHealth, Probe};
 pub use self::host::{HostContainerRuntime, HostContainerSpec};
 pub use self::mount::Mount;
+pub(crate) use self::options::capability_name;
+#[doc(hidden)]
+pub use self::options::docker_log_config;
 pub use self::pull::{
     Pull, PullPhase, PullPolicy, PullProgress, PullReporter, PullRequest, PulledImage,
     RegistryCredentials, validate_image_name,

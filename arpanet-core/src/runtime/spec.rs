@@ -7,12 +7,15 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use derive_more::Display;
+use derive_setters::Setters;
 use serde::{Deserialize, Serialize};
 
 use super::{Check, Mount, PublishedPort, PullPolicy, validate_image_name};
 use crate::addr::PluginBlock;
 use crate::port::ingress::IngressPort;
-use crate::{AppAddr, AppNet, ContainerName, Error, ErrorKind, Result, ServiceName, Tag};
+use crate::{
+    AppAddr, AppNet, ContainerName, Error, ErrorKind, Result, ServiceName, Tag, time_format,
+};
 
 /// The lowest limits that Docker and the kernel accept.
 const MIN_MEMORY_BYTES: u64 = 6 << 20;
@@ -133,8 +136,9 @@ impl ServiceRequest {
 /// assert!(spec.image.is_none());
 /// # Ok::<(), arpanet_core::Error>(())
 /// ```
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Setters)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[setters(generate = false, strip_option)]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct ContainerSpec {
@@ -146,21 +150,34 @@ pub struct ContainerSpec {
     /// [`Runtime::pull`](super::Runtime::pull) first.
     #[serde(skip_serializing_if = "PullPolicy::is_default")]
     pub pull: PullPolicy,
+    /// The program that gets the command as its arguments, in place of the image's entrypoint and command. An empty list means none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub entrypoint: Option<Vec<String>>,
     /// The command and its arguments. If it is empty, the image's command runs.
     pub command: Vec<String>,
     /// Environment variables in addition to those of the runtime.
     pub env: Environment,
     /// The user name or id, or `None` for the one of the image or agent.
+    #[setters(generate, into)]
     pub user: Option<String>,
     /// The working directory.
+    #[setters(generate, into)]
     pub workdir: Option<String>,
     /// When to restart the container.
+    #[setters(generate)]
     pub restart: RestartPolicy,
     /// Time between SIGTERM and SIGKILL when the container is stopped; the default is 10 s.
+    #[serde(deserialize_with = "time_format::duration")]
+    #[cfg_attr(
+        feature = "schema",
+        schemars(with = "Option<time_format::DurationInput>")
+    )]
+    #[setters(generate)]
     pub stop_grace: Option<Duration>,
     /// The container's networks.
     pub nets: Vec<NetRequest>,
     /// The service that the container provides.
+    #[setters(generate, rename = "with_service")]
     pub service: Option<ServiceRequest>,
     /// DNS names in the container's networks, like aliases in Docker.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -171,6 +188,7 @@ pub struct ContainerSpec {
     /// Makes the container a plugin: it gets this node's address in that block, and reaches the same destinations as a
     /// system address.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[setters(generate)]
     pub plugin: Option<PluginBlock>,
     /// Volumes and paths of the host.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -183,6 +201,7 @@ pub struct ContainerSpec {
     pub ingress: Vec<IngressPort>,
     /// Whether a node with a passing instance sends the connections of these ports to no other node.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[setters(generate)]
     pub ingress_prefers_local: bool,
     /// The limit of memory in bytes, at least 6 MiB. The kernel kills a process that exceeds it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -190,9 +209,57 @@ pub struct ContainerSpec {
     /// The limit of CPU time in thousandths of one CPU, at least 10, and at most all CPUs of the host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub millicpus: Option<u32>,
+    /// The limit of swap in bytes, beside `memory_bytes`. The default is as much again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[setters(generate)]
+    pub swap_bytes: Option<u64>,
+    /// The limit of processes and threads together, at least 8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[setters(generate)]
+    pub max_processes: Option<u32>,
+    /// The limit of open files and sockets for each process, from 64 to 1,048,576.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[setters(generate)]
+    pub max_open_files: Option<u32>,
+    /// The limit of the stored log in bytes, at least 1 MiB. This selects the engine's logging driver `json-file`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[setters(generate)]
+    pub log_bytes: Option<u64>,
+    /// The size of `/dev/shm` in bytes. The default is 64 MiB.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[setters(generate)]
+    pub shm_bytes: Option<u64>,
+    /// Directories in memory, each with its size in bytes. Their content counts against `memory_bytes`, and ends with the container's run.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub tmpfs: BTreeMap<String, u64>,
+    /// Whether the container can write only to its mounts and its `tmpfs`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[setters(generate)]
+    pub read_only: bool,
+    /// Whether a small first process passes signals on to the command, and collects its ended children.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[setters(generate)]
+    pub init: Option<bool>,
+    /// The signal that stops the container, such as `SIGQUIT`. The default is that of the image, or else `SIGTERM`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[setters(generate, into)]
+    pub stop_signal: Option<String>,
+    /// The Linux capabilities that it gets beside the default ones, such as `NET_ADMIN`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cap_add: Vec<String>,
+    /// The default capabilities that it loses, or `ALL`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cap_drop: Vec<String>,
+    /// Whether its processes cannot gain privileges, as by a setuid program.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[setters(generate)]
+    pub no_new_privileges: Option<bool>,
+
     /// DNS servers, set by the cluster logic.
+    #[setters(generate)]
     pub dns: Vec<Ipv4Addr>,
     /// DNS search domains, set by the cluster logic.
+    #[setters(generate)]
     pub dns_search: Vec<String>,
     /// Custom labels.
     pub labels: BTreeMap<String, String>,
@@ -217,6 +284,20 @@ impl ContainerSpec {
         }
     }
 
+    /// Sets the command and its arguments. They follow the entrypoint.
+    #[must_use]
+    pub fn with_command<S: Into<String>>(mut self, command: impl IntoIterator<Item = S>) -> Self {
+        self.command = command.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Replaces the entrypoint and the command of the image.
+    #[must_use]
+    pub fn entrypoint<S: Into<String>>(mut self, words: impl IntoIterator<Item = S>) -> Self {
+        self.entrypoint = Some(words.into_iter().map(Into::into).collect());
+        self
+    }
+
     /// Sets when to pull the image.
     #[must_use]
     pub const fn pull(mut self, policy: PullPolicy) -> Self {
@@ -235,6 +316,13 @@ impl ContainerSpec {
     #[must_use]
     pub fn net(mut self, net: AppNet) -> Self {
         self.nets.push(NetRequest::Net(net));
+        self
+    }
+
+    /// Adds a network by its name, with any free address.
+    #[must_use]
+    pub fn network(mut self, name: ServiceName) -> Self {
+        self.nets.push(NetRequest::Named(name));
         self
     }
 
@@ -287,6 +375,27 @@ impl ContainerSpec {
         self
     }
 
+    /// Adds a directory in memory, with a size in bytes.
+    #[must_use]
+    pub fn tmpfs(mut self, path: impl Into<String>, bytes: u64) -> Self {
+        self.tmpfs.insert(path.into(), bytes);
+        self
+    }
+
+    /// Adds a Linux capability.
+    #[must_use]
+    pub fn cap_add(mut self, name: impl Into<String>) -> Self {
+        self.cap_add.push(name.into());
+        self
+    }
+
+    /// Removes a default capability, or `ALL`.
+    #[must_use]
+    pub fn cap_drop(mut self, name: impl Into<String>) -> Self {
+        self.cap_drop.push(name.into());
+        self
+    }
+
     /// Publishes a port on the host.
     #[must_use]
     pub fn port(mut self, port: PublishedPort) -> Self {
@@ -319,9 +428,12 @@ impl ContainerSpec {
         self.memory_bytes.is_some() || self.millicpus.is_some()
     }
 
-    /// Whether the container has mounts, published ports or limits.
-    pub(crate) const fn uses_host_resources(&self) -> bool {
-        !self.mounts.is_empty() || !self.ports.is_empty() || self.has_limits()
+    /// Whether the container has mounts, published ports, limits or other settings that a runtime can lack.
+    pub(crate) fn uses_host_resources(&self) -> bool {
+        !self.mounts.is_empty()
+            || !self.ports.is_empty()
+            || self.has_limits()
+            || self.has_engine_options()
     }
 
     /// Rejects an image or a variable that no container engine accepts.
@@ -331,6 +443,14 @@ impl ContainerSpec {
     pub fn validate_for_engine(&self) -> Result<()> {
         let invalid = |message| Err(Error::new(ErrorKind::InvalidInput, message));
         self.image.as_deref().map(validate_image_name).transpose()?;
+        let is_relative = |path: &&String| !path.is_empty() && !path.starts_with('/');
+        if let Some(path) = self.workdir.as_ref().filter(is_relative) {
+            let error = Error::new(
+                ErrorKind::InvalidInput,
+                format!("the workdir {path:?} is relative"),
+            );
+            return Err(error.with_hint("use an absolute path, such as /app"));
+        }
         let is_invalid = |name: &&String| name.is_empty() || name.contains(['=', '\0']);
         if let Some(name) = self.env.0.keys().find(is_invalid) {
             return invalid(format!("{name:?} is not a valid variable name"));
@@ -354,7 +474,8 @@ impl ContainerSpec {
             return invalid(message, "the minimum is 0.01 CPUs");
         }
         let mut targets = BTreeSet::new();
-        for target in self.mounts.iter().map(Mount::target) {
+        let temporary = self.tmpfs.keys().map(String::as_str);
+        for target in self.mounts.iter().map(Mount::target).chain(temporary) {
             if !targets.insert(target.trim_end_matches('/')) {
                 let message = format!("two mounts have the target {target}");
                 return invalid(message, "remove one of them");
@@ -367,6 +488,6 @@ impl ContainerSpec {
                 return invalid(message, "remove one of them");
             }
         }
-        Ok(())
+        self.validate_engine_options()
     }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
+use arpanet_core::network::Confinement;
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
 use arpanet_core::{AppAddr, AppNet, EndpointId, Result};
 use async_trait::async_trait;
@@ -138,4 +139,18 @@ pub trait NetworkBackend: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Errors of the overlay.
     async fn container_endpoints(&self) -> Result<Vec<(EndpointId, AppAddr)>>;
+
+    /// Limits the connections of the container with this network namespace and these endpoints. A second call replaces the limits.
+    ///
+    /// # Errors
+    /// Any error prevents the container's start. The default always fails.
+    #[doc(hidden)]
+    async fn confine_sandbox(
+        &self,
+        path: &Path,
+        endpoints: Vec<(AppAddr, Confinement)>,
+    ) -> Result<()> {
+        let _ = (path, endpoints);
+        Err(invalid_request("this program cannot confine containers"))
+    }
 }

@@ -1,6 +1,7 @@
 //! Handles requests for endpoints.
 
 use arpanet_core::addr::{ROUTER_ADDRESS, node_range};
+use arpanet_core::network::Confinement;
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
 use arpanet_core::{AppAddr, EndpointId, Error, ErrorKind, Result};
 use ipnet::Ipv4Net;
@@ -29,11 +30,22 @@ impl NetworkDriver {
             "" => None,
             text => Some(parse_mac(text)?),
         };
+        let confinement = request.options[Confinement::DRIVER_OPTION]
+            .as_str()
+            .map(serde_json::from_str);
+        let confinement = confinement.transpose().map_err(|source| {
+            invalid_request(format!(
+                "the option {} is invalid",
+                Confinement::DRIVER_OPTION
+            ))
+            .with_source(source)
+        })?;
         let endpoint = EndpointState {
             network: request.network_id,
             addr,
             mac,
             sandbox: None,
+            confinement,
         };
         // Stored before the link is created, so that no unknown link is left after a crash.
         self.state
@@ -95,6 +107,17 @@ impl NetworkDriver {
             .await;
     }
 
+    pub(super) async fn confine_sandbox(&self, sandbox: &str) -> Result<()> {
+        match self.state.get().confinements_in(sandbox) {
+            endpoints if endpoints.is_empty() => Ok(()),
+            endpoints => {
+                self.backend
+                    .confine_sandbox(sandbox.as_ref(), endpoints)
+                    .await
+            }
+        }
+    }
+
     pub(super) async fn join(&self, request: JoinRequest) -> Result<Value> {
         let id: EndpointId = request.endpoint_id.parse()?;
         let link = self.ensure_link(&id).await?;
@@ -106,6 +129,8 @@ impl NetworkDriver {
             has_routes
         });
         let has_routes = updated.await?;
+        // The engine starts no container whose endpoint cannot join.
+        self.confine_sandbox(&request.sandbox).await?;
         self.report_sandbox(&request.sandbox).await;
         if let Some((files, addr)) = self.hosts_files.get().zip(self.address_of(&id)) {
             files.expect_entry(&request.sandbox, addr.ip()).await;

@@ -110,6 +110,10 @@ impl NetworkDriver {
     /// endpoint. Failures are only logged, because the cluster repairs them later.
     async fn restore(&self) {
         for sandbox in self.state.get().sandboxes() {
+            // After a reboot, the sandbox no longer exists. Otherwise, it still has its earlier filter.
+            if let Err(error) = self.confine_sandbox(sandbox).await {
+                tracing::debug!(sandbox, %error, "cannot renew the filter of a container");
+            }
             self.report_sandbox(sandbox).await;
         }
         self.release_unused_addresses().await;

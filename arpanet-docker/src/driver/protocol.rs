@@ -118,6 +118,9 @@ pub(crate) struct CreateEndpointRequest {
     pub(crate) endpoint_id: String,
     #[serde(rename = "Interface")]
     pub(crate) interface: Option<EndpointInterface>,
+    /// Has the `DriverOpts` of the container, beside settings of the engine.
+    #[serde(rename = "Options", default)]
+    pub(crate) options: serde_json::Value,
 }
 
 /// The addresses that the engine has chosen for an endpoint.

@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use arpanet_core::blocking::PersistedValue;
+use arpanet_core::network::Confinement;
 use arpanet_core::{AppAddr, AppNet, EndpointId, Result};
 use arpanet_util::file::replace_file_unsynced;
 use arpanet_util::input::{self, MAX_STATE_BYTES};
@@ -52,9 +53,31 @@ pub(super) struct EndpointState {
     /// The engine's key of the container's network namespace, while the endpoint is joined.
     #[serde(default)]
     pub(super) sandbox: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) confinement: Option<Confinement>,
 }
 
 impl DriverState {
+    /// Returns all endpoints of a sandbox if one of them confines it, and otherwise none.
+    pub(super) fn confinements_in(&self, sandbox: &str) -> Vec<(AppAddr, Confinement)> {
+        let joined = self
+            .endpoints
+            .values()
+            .filter(|endpoint| endpoint.sandbox.as_deref() == Some(sandbox));
+        let is_confined = joined
+            .clone()
+            .any(|endpoint| endpoint.confinement.is_some());
+        let confined = joined.filter(|_| is_confined);
+        confined
+            .map(|endpoint| {
+                (
+                    endpoint.addr,
+                    endpoint.confinement.clone().unwrap_or_default(),
+                )
+            })
+            .collect()
+    }
+
     /// Returns the endpoint that has this address.
     pub(super) fn endpoint_at(&self, ip: Ipv4Addr) -> Option<&EndpointId> {
         let mut endpoints = self.endpoints.iter();
@@ -173,6 +196,7 @@ mod tests {
             network: "n1".to_owned(),
             addr: addr.parse().unwrap(),
             mac: None,
+            confinement: None,
             sandbox: sandbox.map(str::to_owned),
         }
     }

@@ -67,6 +67,8 @@ pub(crate) struct SandboxDns {
 struct SandboxTable {
     sandboxes: HashMap<PathBuf, Sandbox>,
     inspected: HashMap<Ipv4Addr, InspectedClient>,
+    /// The networks in which each sandbox only accepts connections. Their names could collide with those of its own networks.
+    hidden_networks: HashMap<PathBuf, Vec<AppNet>>,
 }
 
 #[derive(Debug)]
@@ -79,12 +81,15 @@ struct Sandbox {
 
 impl SandboxTable {
     /// Describes the container with these addresses. The runtime reports it only after its start.
-    fn client(&self, addresses: &[AppAddr]) -> ContainerClient {
+    fn client(&self, path: &Path, addresses: &[AppAddr]) -> ContainerClient {
         let inspected = addresses
             .iter()
             .find_map(|addr| self.inspected.get(&addr.ip()));
         let mut networks: Vec<AppNet> = addresses.iter().filter_map(|addr| addr.net()).collect();
         networks.extend(inspected.into_iter().flat_map(|client| &client.networks));
+        if let Some(hidden) = self.hidden_networks.get(path) {
+            networks.retain(|net| !hidden.contains(net));
+        }
         let engine_names = match inspected {
             None => EngineNames::Unknown,
             Some(client) if client.needs_engine_dns => EngineNames::All,
@@ -121,12 +126,22 @@ impl SandboxDns {
             Some(client) => state.inspected.insert(ip, client),
             None => state.inspected.remove(&ip),
         };
-        let has_address = |sandbox: &&Sandbox| sandbox.addresses.iter().any(|addr| addr.ip() == ip);
-        for sandbox in state.sandboxes.values().filter(has_address) {
+        let has_address = |(_, sandbox): &(&PathBuf, &Sandbox)| {
+            sandbox.addresses.iter().any(|addr| addr.ip() == ip)
+        };
+        for (path, sandbox) in state.sandboxes.iter().filter(has_address) {
             sandbox
                 .client
-                .send_replace(state.client(&sandbox.addresses));
+                .send_replace(state.client(path, &sandbox.addresses));
         }
+    }
+
+    /// Sets the networks whose names a sandbox does not resolve, from its next [`update`](Self::update) on.
+    pub(crate) fn hide_networks(&self, path: &Path, networks: Vec<AppNet>) {
+        self.state
+            .lock()
+            .hidden_networks
+            .insert(path.to_owned(), networks);
     }
 
     /// Serves a sandbox with these addresses, or returns it to Docker if there are none.
@@ -134,6 +149,7 @@ impl SandboxDns {
     /// If the sandbox exists, this waits for the first attempt. Otherwise it is served as soon as Docker creates it.
     pub(crate) async fn update(&self, path: &Path, addresses: Vec<AppAddr>) {
         if addresses.is_empty() {
+            self.state.lock().hidden_networks.remove(path);
             let removed = self.state.lock().sandboxes.remove(path);
             if let Some(Sandbox { task, .. }) = removed {
                 task.abort();
@@ -144,7 +160,7 @@ impl SandboxDns {
         let (attempt, first_attempt) = oneshot::channel();
         {
             let mut state = self.state.lock();
-            let client = state.client(&addresses);
+            let client = state.client(path, &addresses);
             if let Some(sandbox) = state.sandboxes.get_mut(path) {
                 sandbox.addresses = addresses;
                 sandbox.client.send_replace(client);
@@ -227,7 +243,7 @@ async fn serve(
 }
 
 /// Opens a sandbox, which an engine with its own mount namespace has mounted only there.
-fn open_sandbox(engine_socket: &Path, path: &Path) -> Result<Namespace> {
+pub(crate) fn open_sandbox(engine_socket: &Path, path: &Path) -> Result<Namespace> {
     Namespace::open(path).or_else(|_| Namespace::open(local_path(engine_socket, path)))
 }
 

@@ -3,10 +3,11 @@
 use std::sync::{Arc, Weak};
 
 use arpanet_core::deployment::{
-    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, LogLine, Operation,
-    PastVersion, Revision, RollbackRequest, ServiceRemoval, ServiceSpec, VolumeStatus,
+    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, ExecRequest,
+    ImageArchive, LogLine, Operation, PastVersion, ReplicaUsage, Revision, RollbackRequest,
+    ServiceRemoval, ServiceSpec, VolumeStatus,
 };
-use arpanet_core::runtime::LogOptions;
+use arpanet_core::runtime::{Exec, LogOptions};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_macros::async_impl;
 use futures_util::stream::BoxStream;
@@ -87,6 +88,45 @@ impl Deployments for NodeDeployments {
 
     async fn remove(&self, name: &str, with_volumes: bool) -> Result<ServiceRemoval> {
         self.current().await?.remove(name, with_volumes).await
+    }
+
+    async fn scale(&self, name: &str, replicas: u32) -> Result<Operation<ApplyEvent, Applied>> {
+        self.current().await?.scale(name, replicas).await
+    }
+
+    async fn stop(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        self.current().await?.stop(name).await
+    }
+
+    async fn start(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        self.current().await?.start(name).await
+    }
+
+    async fn restart(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        self.current().await?.restart(name).await
+    }
+
+    async fn usage(&self, name: &str) -> Result<Vec<ReplicaUsage>> {
+        self.current().await?.usage(name).await
+    }
+
+    async fn run_interactive(
+        &self,
+        request: &CommandRequest,
+        terminal: Option<(u16, u16)>,
+    ) -> Result<Exec> {
+        self.current()
+            .await?
+            .run_interactive(request, terminal)
+            .await
+    }
+
+    async fn exec(&self, name: &str, request: &ExecRequest) -> Result<Exec> {
+        self.current().await?.exec(name, request).await
+    }
+
+    async fn upload_image(&self, name: &str, archive: ImageArchive) -> Result<String> {
+        self.current().await?.upload_image(name, archive).await
     }
 
     async fn volumes(&self) -> Result<Vec<VolumeStatus>> {

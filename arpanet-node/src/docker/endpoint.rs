@@ -9,7 +9,7 @@ use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_endpoint::{Access, Endpoint, EndpointConfig, EndpointOptions};
 use arpanet_macros::async_impl;
-use tokio::net::UnixListener;
+use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -20,6 +20,7 @@ use super::tls_port::{ConnectionHandler, TlsPort};
 use crate::agent::descriptor_store::{DescriptorStore, HeldDescriptor};
 use crate::dns::ClusterDns;
 use crate::state::files::{file_error, remove_file};
+use crate::state::paths::Paths;
 
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -29,6 +30,8 @@ pub(crate) struct EndpointSubsystem {
     /// Its socket is the one for containers.
     config: EndpointConfig,
     host_socket: PathBuf,
+    /// The socket of the agent's API for this host. A restart replaces it, so containers get another one.
+    agent_socket: PathBuf,
     options: EndpointOptions,
     port: Arc<TlsPort>,
     dns: Arc<ClusterDns>,
@@ -47,7 +50,7 @@ struct RunningEndpoint {
 impl EndpointSubsystem {
     pub(crate) fn new(
         mut config: EndpointConfig,
-        host_socket: PathBuf,
+        paths: &Paths,
         is_hidden: watch::Receiver<bool>,
         port: TlsPort,
         dns: Arc<ClusterDns>,
@@ -61,9 +64,19 @@ impl EndpointSubsystem {
         }
         let mut options = EndpointOptions::default();
         options.is_hidden = Some(is_hidden);
+        let engine = config.engine_socket.clone();
+        options.limits_logs = Some(Arc::new(move || {
+            let engine = engine.clone();
+            Box::pin(async move {
+                arpanet_docker::EngineSettings::fetch(&engine)
+                    .await
+                    .limits_logs
+            })
+        }));
         Self {
             config,
-            host_socket,
+            host_socket: paths.docker_socket(),
+            agent_socket: paths.socket(),
             options,
             port: Arc::new(port),
             dns,
@@ -150,6 +163,12 @@ impl Subsystem for EndpointSubsystem {
                 ));
             }
         }
+        let path = self.config.agent_socket();
+        let listening = listen(&self.descriptors, "agent-api-containers", &path);
+        let (socket, descriptor) = listening.map_err(file_error("create the socket", &path))?;
+        tasks.spawn_boxed(forward(socket, self.agent_socket.clone()));
+        tasks.spawn_boxed(follow_permissions(self.config.engine_socket.clone(), path));
+        held.push(descriptor);
         let (mut removed, dns) = (endpoint.removed_containers(), Arc::clone(&self.dns));
         tasks.spawn_boxed(async move {
             while removed.changed().await.is_ok() {
@@ -175,7 +194,24 @@ impl Subsystem for EndpointSubsystem {
             false => self
                 .sockets()
                 .map(|(_, path)| remove_file(path))
-                .fold(Ok(()), Result::and),
+                .fold(remove_file(&self.config.agent_socket()), Result::and),
+        }
+    }
+}
+
+/// Connects each client of a socket to the socket at another path.
+async fn forward(socket: UnixListener, target: PathBuf) {
+    let mut connections = JoinSet::new();
+    loop {
+        while connections.try_join_next().is_some() {}
+        let Ok((mut client, _)) = socket.accept().await else {
+            sleep(ACCEPT_RETRY_INTERVAL).await;
+            continue;
+        };
+        if let Ok(mut server) = UnixStream::connect(&target).await {
+            connections.spawn_boxed(async move {
+                tokio::io::copy_bidirectional(&mut client, &mut server).await
+            });
         }
     }
 }

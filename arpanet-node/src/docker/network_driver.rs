@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::cluster::{Subsystem, SubsystemContext};
+use arpanet_core::network::Confinement;
 use arpanet_core::overlay::{ContainerEndpoint, EndpointLink};
 use arpanet_core::task::spawn_boxed;
 use arpanet_core::{AppAddr, AppNet, Cluster, EndpointId, Error, ErrorKind, Result};
@@ -24,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::confinement::Confiner;
 use crate::agent::descriptor_store::holder;
 use crate::agent::helper::HelperProgram;
 use crate::config::HostConfig;
@@ -42,6 +44,7 @@ struct ClusterNetworkBackend {
     host_network: Arc<HostNetworkSubsystem>,
     cluster: Cluster,
     sync: Arc<EngineSync>,
+    confiner: Arc<Confiner>,
 }
 
 #[async_impl]
@@ -95,7 +98,25 @@ impl NetworkBackend for ClusterNetworkBackend {
         self.cluster.overlay().delete_endpoint(endpoint).await
     }
 
+    async fn confine_sandbox(
+        &self,
+        path: &Path,
+        endpoints: Vec<(AppAddr, Confinement)>,
+    ) -> Result<()> {
+        if let Some(sandboxes) = self.dns.sandboxes() {
+            let inbound_only = endpoints.iter().filter(|(_, own)| own.is_inbound_only);
+            sandboxes.hide_networks(
+                path,
+                inbound_only.filter_map(|(addr, _)| addr.net()).collect(),
+            );
+        }
+        self.confiner.confine(path, endpoints).await
+    }
+
     async fn update_sandbox(&self, path: &Path, addresses: Vec<AppAddr>) {
+        if addresses.is_empty() {
+            self.confiner.release(path).await;
+        }
         if let Some(sandboxes) = self.dns.sandboxes() {
             sandboxes.update(path, addresses).await;
         }
@@ -124,6 +145,7 @@ struct RunningNetworkDriver {
     driver: Arc<NetworkDriver>,
     sync: Arc<EngineSync>,
     _proxy_watch: AbortOnDropHandle<()>,
+    _host_watch: AbortOnDropHandle<()>,
 }
 
 impl NetworkDriverSubsystem {
@@ -180,7 +202,9 @@ impl Subsystem for NetworkDriverSubsystem {
             .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is still starting"))?;
         let file = self.paths.engine_networks_file();
         let sync = Arc::new(EngineSync::open(cluster.clone(), &self.engine_socket, file).await?);
+        let confiner = Arc::new(Confiner::new(cluster.clone(), self.engine_socket.clone()));
         let backend = Arc::new(ClusterNetworkBackend {
+            confiner: Arc::clone(&confiner),
             dns: Arc::clone(&self.dns),
             host_network: Arc::clone(&self.host_network),
             cluster,
@@ -200,6 +224,7 @@ impl Subsystem for NetworkDriverSubsystem {
         sync.start().await;
         *self.running.lock() = Some(RunningNetworkDriver {
             _server: server,
+            _host_watch: AbortOnDropHandle::new(spawn_boxed(confiner.follow_hosts())),
             _engine_repair: EngineRepair::start(Arc::clone(&driver), &self.engine_socket),
             driver,
             sync,

@@ -1,5 +1,6 @@
 //! Keeps the overlay out of the way of the host's own network, and rejects hosts that conflict with their new cluster.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use arpanet_core::cluster::{Subsystem, SubsystemContext, WeakCluster};
 use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Cluster, Error, ErrorKind, Result};
 use arpanet_macros::async_impl;
+use arpanet_netlink::Namespace;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -16,6 +18,8 @@ use crate::host;
 
 /// Longest delay until the overlay knows a new DNS server of the host, or a network that has no container yet.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The addresses of a host rarely change, and their list needs that of all its links.
+const ADDRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a joining node waits for the records of other members than the seed.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
 const RECORDS_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -53,6 +57,18 @@ impl Sources {
         cluster
             .set_host_prefixes(self.router.host_prefixes().await?)
             .await
+    }
+
+    async fn publish_addresses(&self) -> Result<()> {
+        let all = super::underlay_addresses(&Namespace::current()?.netlink()?).await?;
+        let ipv4 = all.into_iter().filter_map(|ip| match ip {
+            IpAddr::V4(ip) => Some(ip),
+            IpAddr::V6(_) => None,
+        });
+        match self.cluster() {
+            Some(cluster) => cluster.set_host_addresses(&Vec::from_iter(ipv4)).await,
+            None => Ok(()),
+        }
     }
 }
 
@@ -121,7 +137,19 @@ impl Subsystem for HostNetworkSubsystem {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        *self.task.lock() = Some(AbortOnDropHandle::new(spawn_boxed(poll)));
+        let sources = self.sources.clone();
+        let publish = async move {
+            loop {
+                if let Err(error) = sources.publish_addresses().await {
+                    tracing::warn!(%error, "could not publish the addresses of the host");
+                }
+                sleep(ADDRESS_INTERVAL).await;
+            }
+        };
+        let both = async {
+            tokio::join!(poll, publish);
+        };
+        *self.task.lock() = Some(AbortOnDropHandle::new(spawn_boxed(both)));
         Ok(())
     }
 

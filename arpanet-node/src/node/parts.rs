@@ -164,7 +164,7 @@ impl NodeParts {
                     paths.container_docker_socket(),
                     paths.state_dir(),
                 ),
-                paths.docker_socket(),
+                paths,
                 operator_state.is_docker_hidden.subscribe(),
                 tls_port(DOCKER_ENDPOINT_PORT),
                 Arc::clone(&dns),

@@ -2,14 +2,19 @@
 //!
 //! A frame consists of its [`StdioFrameKind`] (1 byte), the length of the payload (4 bytes, big endian), and the payload.
 
+use arpanet_core::runtime::{Exec, ExecInput, ExecOutput, Output, OutputStream};
 use arpanet_core::{Error, ErrorKind, Result, frame};
 use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncReadExt};
+use futures_util::FutureExt;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::mpsc;
 
 use crate::client::connection_lost;
 
 /// The limit for payloads of received frames.
 const MAX_PAYLOAD_BYTES: usize = 1 << 20;
+/// The frames that wait for a slow command or caller.
+const QUEUED_FRAMES: usize = 16;
 
 /// The meaning of the payload of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +72,56 @@ pub async fn read(
     let payload = frame::read_payload(stream, MAX_PAYLOAD_BYTES).await;
     let payload = payload.map_err(connection_lost)?.ok_or_else(invalid)?;
     Ok(Some((kind, payload)))
+}
+
+/// Turns a connection with frames into the channels of a command. Dropping both closes the connection, which kills the command.
+pub(crate) fn into_exec(connection: impl AsyncRead + AsyncWrite + Send + 'static) -> Exec {
+    let (mut reader, mut writer) = tokio::io::split(connection);
+    let ((to_command, mut input), (output, from_command)) =
+        (mpsc::channel(QUEUED_FRAMES), mpsc::channel(QUEUED_FRAMES));
+    tokio::spawn(async move {
+        let send = async {
+            while let Some(message) = input.recv().await {
+                match message {
+                    ExecInput::Data(bytes) => {
+                        for part in bytes.chunks(MAX_PAYLOAD_BYTES) {
+                            writer
+                                .write_all(&encode(StdioFrameKind::Stdin, part))
+                                .await?;
+                        }
+                    }
+                    ExecInput::Resize(columns, rows) => {
+                        let size = [columns.to_be_bytes(), rows.to_be_bytes()].concat();
+                        writer
+                            .write_all(&encode(StdioFrameKind::Resize, &size))
+                            .await?;
+                    }
+                    _ => {}
+                }
+            }
+            writer.write_all(&encode(StdioFrameKind::Stdin, &[])).await
+        };
+        let receive = async {
+            while let Ok(Some((kind, payload))) = read(&mut reader).await {
+                let message = match (kind, &payload[..]) {
+                    (StdioFrameKind::Exit, &[a, b, c, d]) => {
+                        ExecOutput::Exited(i32::from_be_bytes([a, b, c, d]))
+                    }
+                    (StdioFrameKind::Stderr, _) => {
+                        ExecOutput::Output(Output::new(OutputStream::Stderr, payload))
+                    }
+                    _ => ExecOutput::Output(Output::new(OutputStream::Stdout, payload)),
+                };
+                // The caller can still send input.
+                let _ = output.send(message).await;
+            }
+        };
+        tokio::select! {
+        () = receive => {}
+        () = send.then(|_| output.closed()) => {}
+        }
+    });
+    Exec::new(to_command, from_command)
 }
 
 #[cfg(test)]

@@ -24,7 +24,9 @@ pub use self::cluster_wide::{
     UnreachableNode,
 };
 pub use self::ingress::ListedIngress;
-pub use self::operations::{OperationLine, RemovalQuery, SpecQuery};
+pub use self::operations::{
+    ImageQuery, InteractiveCommand, OperationLine, RemovalQuery, ScaleRequest, SpecQuery,
+};
 pub use self::status_details::StatusDetails;
 use crate::error_report::ErrorReport;
 

@@ -1,6 +1,6 @@
 //! The [`Overlay`] implementation that all packet transports share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -452,6 +452,12 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
     async fn ingress_problems(&self) -> Result<BTreeMap<PublicPort, Error>> {
         let transport = self.running_transport("check the public ports").await?;
         Ok(transport.router().ingress_problems().await)
+    }
+
+    fn reserved_ports(&self) -> BTreeSet<PublicPort> {
+        crate::ingress::reserved_ports(self.transport.router_config())
+            .into_keys()
+            .collect()
     }
 
     async fn ingress_connections(&self) -> Result<BTreeMap<PublicPort, u64>> {

@@ -29,19 +29,22 @@ use crate::peers;
 use crate::services::Services;
 use crate::services::relocation::moves;
 use crate::transport::{
-    ClientConnection, EndpointConfig, Engine, EngineHost, LocalHost, Parameters, Request, Route,
-    Site, response,
+    ClientConnection, EndpointConfig, Engine, EngineHost, LocalHost, LogLimitCheck, Parameters,
+    Request, Route, Site, response,
 };
 use crate::volumes::backup::{self, VolumeExport};
 
 /// Further settings of an [`Endpoint`].
-#[derive(Debug, Clone, Default)]
+#[derive(derive_more::Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct EndpointOptions {
     /// Replaces this host and [its engine](EndpointConfig::engine_socket), for a simulation.
     pub host: Option<Arc<dyn EngineHost>>,
     /// Whether the caller rejects the connections of other nodes. The endpoint then does not apply their removals either.
     pub is_hidden: Option<watch::Receiver<bool>>,
+    /// Returns whether the engine of this host limits the logs of containers by default. Without it, the service API always sets a limit.
+    #[debug(skip)]
+    pub limits_logs: Option<LogLimitCheck>,
 }
 
 /// The Docker API of a whole cluster, on one of its nodes. Dropping it ends all its tasks and connections.
@@ -79,9 +82,9 @@ impl Endpoint {
         config: EndpointConfig,
         options: EndpointOptions,
     ) -> Result<Self> {
-        let host = options
-            .host
-            .unwrap_or_else(|| Arc::new(LocalHost(config.engine_socket.clone())));
+        let host = options.host.unwrap_or_else(|| {
+            Arc::new(LocalHost(config.engine_socket.clone(), options.limits_logs))
+        });
         let (stopped, (loopback, mut connections)) =
             (CancellationToken::new(), mpsc::unbounded_channel());
         let routes = [
@@ -111,7 +114,7 @@ impl Endpoint {
         let (report, removed) = watch::channel(BTreeSet::new());
         site.spawn(applications::report(Arc::clone(&inventories), report));
         let api = DockerApi::start(Services::start(inventories, images).await);
-        deployments::start_repairs(&api.services);
+        deployments::start_duties(&api.services);
         let shared = Arc::clone(&api);
         site.spawn(async move {
             while let Some(stream) = connections.recv().await {

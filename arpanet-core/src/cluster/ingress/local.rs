@@ -18,6 +18,12 @@ pub(super) fn service_name(spec: &ContainerSpec, container: &ContainerName) -> S
     port_owner(container.as_str(), service, &spec.labels)
 }
 
+/// Returns the [unit](ServiceKey::unit) of a container.
+pub(super) fn unit(spec: &ContainerSpec) -> Option<String> {
+    let name = port_owner("", None, &spec.labels);
+    (spec.labels.contains_key(label::PLACEMENT) && !name.is_empty()).then_some(name)
+}
+
 pub(super) fn home_ports(spec: &ContainerSpec) -> Option<HomePorts> {
     spec.labels.get(label::PUBLISHED)?.parse().ok()
 }
@@ -67,6 +73,7 @@ impl NodeView {
             let service = ServiceKey {
                 name: service_name(&container.spec, &container.name),
                 networks: addresses.iter().map(|addr| addr.net()).collect(),
+                unit: unit(&container.spec),
             };
             let times = self.port_times(node, container, &service, &records);
             let ports = container.spec.ingress.iter().copied().zip(times);

@@ -117,6 +117,7 @@ impl NodeInner {
         let service = ServiceKey {
             name: local::service_name(spec, name),
             networks: spec.nets.iter().map(requested_net).collect(),
+            unit: None,
         };
         let view = self.view();
         for (index, port) in spec.ingress.iter().enumerate() {

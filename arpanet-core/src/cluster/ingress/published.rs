@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use ipnet::Ipv4Net;
 
-use super::local::{home_ports, service_name};
+use super::local::{home_ports, service_name, unit};
 use super::table::{PortEntry, Request};
 use crate::cluster::node_view::NodeView;
 use crate::ingress::{
@@ -25,7 +25,7 @@ pub(super) struct PublishedEntry {
     bound: BTreeSet<(NodeAddr, ContainerName)>,
 }
 
-/// Ports with the names of their services.
+/// Ports with the names and the units of their services.
 pub(super) type EnginePorts = BTreeSet<(PublicPort, String)>;
 
 /// The ports by their home nodes.
@@ -107,7 +107,8 @@ impl NodeView {
         let mut ports = EnginePorts::new();
         for Container { spec, name, .. } in self.containers.with_public_ports() {
             let bound = home_ports(spec).into_iter().flat_map(|it| it.bound);
-            ports.extend(bound.map(|port| (port, service_name(spec, name))));
+            let names = Vec::from_iter(unit(spec).into_iter().chain([service_name(spec, name)]));
+            ports.extend(bound.flat_map(|port| names.iter().map(move |name| (port, name.clone()))));
         }
         self.containers_known.then_some(ports)
     }
@@ -144,7 +145,11 @@ impl NodeView {
                 plan.ports.insert(*port, targets);
             }
             // The engine can restart a stopped instance at any time. Other services must find the port taken.
-            let own = (*port, published.entry.service.name.clone());
+            let service = &published.entry.service;
+            let own = (
+                *port,
+                service.unit.as_ref().unwrap_or(&service.name).clone(),
+            );
             let holder = match &state.engine_ports {
                 _ if !published.bound.is_empty() => PortHolder::Engine,
                 Some(bound) if !bound.contains(&own) => PortHolder::Overlay,

@@ -1,6 +1,7 @@
-//! The records in which each node describes its host: its own uses of 10.0.0.0/8, and the networks in which its engine differs.
+//! The records in which each node describes its host: its addresses, its own uses of 10.0.0.0/8, and the networks in which its engine differs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
 use rangemap::RangeInclusiveSet;
@@ -11,9 +12,13 @@ use crate::cluster::{Cluster, NodeInner, record};
 use crate::network::{EngineDifference, HostPrefix};
 use crate::{AppNet, Error, ErrorKind, NodeAddr, Result};
 
+/// These fit into a record.
+const MAX_HOST_ADDRESSES: usize = 512;
+
 /// The latest reports of all nodes, including unreachable ones.
 #[derive(Debug, Default)]
 pub(crate) struct HostReports {
+    host_addresses: BTreeMap<NodeAddr, Vec<Ipv4Addr>>,
     prefixes: BTreeMap<NodeAddr, Vec<HostPrefix>>,
     pub(super) differences: BTreeMap<NodeAddr, Vec<EngineDifference>>,
     /// All addresses in the reports.
@@ -41,6 +46,9 @@ fn replace_report<T: DeserializeOwned + PartialEq>(
 impl HostReports {
     /// Replaces a report. An empty or malformed value removes it. Ignores other keys.
     pub(crate) fn update(&mut self, node: NodeAddr, key: &str, value: &[u8]) {
+        if key == record::HOST_ADDRESSES_KEY {
+            replace_report(&mut self.host_addresses, node, value);
+        }
         let has_changed = match key {
             record::HOST_PREFIXES_KEY => replace_report(&mut self.prefixes, node, value),
             record::ENGINE_NETWORKS_KEY => replace_report(&mut self.differences, node, value),
@@ -106,6 +114,36 @@ impl Cluster {
         }
         let key = record::HOST_PREFIXES_KEY;
         self.node.publish_report(key, &prefixes).await
+    }
+
+    /// Publishes the addresses of this host outside of the overlay, so that no untrusted container reaches them.
+    ///
+    /// Replaces the previous list, and does nothing if it is the same. Call it again after each start of the node. Items beyond 512 are omitted.
+    ///
+    /// # Errors
+    /// Those of [`Discovery::publish`](crate::Discovery::publish).
+    #[doc(hidden)]
+    pub async fn set_host_addresses(&self, addresses: &[Ipv4Addr]) -> Result<()> {
+        let published = &addresses[..addresses.len().min(MAX_HOST_ADDRESSES)];
+        self.node
+            .publish_report(record::HOST_ADDRESSES_KEY, published)
+            .await
+    }
+
+    /// Returns the addresses that the hosts have published, and those at which the nodes reach each other.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn host_addresses(&self) -> BTreeSet<Ipv4Addr> {
+        let view = self.node.view();
+        let endpoints =
+            view.members
+                .values()
+                .filter_map(|member| match member.endpoint?.ip().to_canonical() {
+                    IpAddr::V4(ip) => Some(ip),
+                    IpAddr::V6(_) => None,
+                });
+        let published = view.records.reports.host_addresses.values().flatten();
+        published.copied().chain(endpoints).collect()
     }
 
     /// Publishes the networks in which the container engine of this host differs from the cluster. New networks avoid their subnets.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use futures_util::stream::{self, StreamExt};
 use tokio::sync::watch;
@@ -28,7 +29,7 @@ pub(super) enum Topic {
 pub(super) struct EventLog {
     id: u64,
     items: BTreeMap<Topic, BTreeMap<String, Arc<StateChange>>>,
-    recent: VecDeque<Arc<StateChange>>,
+    recent: VecDeque<(SystemTime, Arc<StateChange>)>,
     /// The number of all events.
     end: u64,
     /// Whether all sources have reported their state.
@@ -62,7 +63,8 @@ impl EventLog {
         if self.recent.len() == MAX_EVENTS {
             self.recent.pop_front();
         }
-        self.recent.extend(event);
+        self.recent
+            .extend(event.map(|change| (SystemTime::now(), change)));
         self.end += 1;
         true
     }
@@ -92,7 +94,7 @@ impl EventLog {
     }
 
     /// Returns the event at a position, unless it has been dropped or belongs to another log.
-    fn get(&self, id: EventId) -> Option<&Arc<StateChange>> {
+    fn get(&self, id: EventId) -> Option<&(SystemTime, Arc<StateChange>)> {
         let behind = usize::try_from(self.end.checked_sub(id.position)?).ok()?;
         let event = self.recent.get(self.recent.len().checked_sub(behind)?);
         event.filter(|_| id.log == self.id)
@@ -103,7 +105,7 @@ impl EventLog {
 pub(super) struct LogReader {
     log: watch::Receiver<EventLog>,
     position: Option<EventId>,
-    unsent: VecDeque<(Option<EventId>, Arc<StateChange>)>,
+    unsent: VecDeque<(Option<EventId>, Option<SystemTime>, Arc<StateChange>)>,
 }
 
 impl LogReader {
@@ -126,21 +128,23 @@ impl LogReader {
             let position = self.position;
             let has_news = |log: &EventLog| log.is_complete && position != Some(log.end_id());
             let log = self.log.wait_for(has_news).await.ok()?;
-            if let Some((mut id, event)) = position.and_then(|id| Some((id, log.get(id)?))) {
+            if let Some((mut id, (time, event))) = position.and_then(|id| Some((id, log.get(id)?)))
+            {
                 id.position += 1;
-                self.unsent.push_back((Some(id), Arc::clone(event)));
+                self.unsent
+                    .push_back((Some(id), Some(*time), Arc::clone(event)));
             } else {
                 let items = log.items.values().flat_map(BTreeMap::values).cloned();
                 let items = std::iter::once(Arc::new(StateChange::Resync)).chain(items);
-                self.unsent.extend(items.map(|item| (None, item)));
+                self.unsent.extend(items.map(|item| (None, None, item)));
                 let synced = Arc::new(StateChange::Synced);
-                self.unsent.push_back((Some(log.end_id()), synced));
+                self.unsent.push_back((Some(log.end_id()), None, synced));
             }
         }
-        let (id, change) = self.unsent.pop_front()?;
+        let (id, time, change) = self.unsent.pop_front()?;
         self.position = id;
         let change = Arc::unwrap_or_clone(change);
-        Some(StateEvent { id, change })
+        Some(StateEvent { id, time, change })
     }
 
     pub(super) fn into_events(self) -> StateEvents {

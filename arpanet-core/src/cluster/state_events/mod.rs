@@ -9,10 +9,13 @@ mod log;
 use std::pin::Pin;
 use std::str::FromStr;
 use std::task::{Context, Poll};
+use std::time::SystemTime;
 
 use derive_more::Display;
 use futures_util::stream::{BoxStream, Stream, StreamExt};
 use serde::{Deserialize, Serialize};
+
+use crate::time_format;
 
 pub(super) use self::feed::EventFeed;
 use self::log::LogReader;
@@ -61,6 +64,15 @@ pub struct StateEvent {
     /// The position after this event. Events between `resync` and `synced` have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<EventId>,
+    /// When the node of the call has learned of the change, in JSON as in RFC 3339. The items of the current state have none.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        with = "time_format::rfc3339"
+    )]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub time: Option<SystemTime>,
+
     /// The change.
     #[serde(flatten)]
     pub change: StateChange,

@@ -132,7 +132,11 @@ pub(crate) async fn exec(
     Path(path): Path<ContainerPath>,
     ExecRequest(spec, upgrade): ExecRequest,
 ) -> Result<Upgrade, ApiError> {
-    let exec = node.exec(&path.name, &spec).await?;
+    Ok(relay_after(upgrade, node.exec(&path.name, &spec).await?))
+}
+
+/// Connects a command to a client as soon as the response has switched its connection to frames.
+pub(super) fn relay_after(upgrade: OnUpgrade, exec: Exec) -> Upgrade {
     spawn_boxed(async move {
         match upgrade.await {
             Ok(stream) => {
@@ -143,7 +147,7 @@ pub(crate) async fn exec(
             Err(error) => tracing::debug!(%error, "a client disconnected before its command ran"),
         }
     });
-    Ok(Upgrade)
+    Upgrade
 }
 
 /// Relays both directions until the command ends or the client disconnects.

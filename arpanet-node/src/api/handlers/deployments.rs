@@ -1,25 +1,31 @@
 //! The service API.
 
-use arpanet_client::{LogQuery, OperationLine, RemovalQuery, SpecQuery};
+use arpanet_client::{
+    ImageQuery, InteractiveCommand, LogQuery, OperationLine, RemovalQuery, ScaleRequest, SpecQuery,
+    UPGRADE_PROTOCOL,
+};
 use arpanet_core::deployment::{
-    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, LogLine, Operation, PastVersion,
-    Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update, VolumeStatus,
+    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, ExecRequest, LogLine, Operation,
+    PastVersion, ReplicaUsage, Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update,
+    VolumeStatus,
 };
 use arpanet_core::{Error, ErrorKind};
 use axum::Json;
+use axum::body::Body;
 use axum::extract::{FromRequest, Path, Query, Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use hyper::upgrade::OnUpgrade;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::containers::log_options;
+use super::containers::{log_options, relay_after};
 use crate::api::error::{ApiError, ApiResult};
 use crate::api::openapi::{Description, Input};
-use crate::api::responses::JsonLines;
+use crate::api::responses::{JsonLines, Upgrade};
 use crate::node::parts::NodeParts;
 
 /// A JSON request body that contains a spec. Users type these, so a rejection includes the error of the parser.
@@ -43,7 +49,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for WithSpec<T> {
             .with_hint("put large files into the image"),
             _ => invalid_request(
                 &mistake,
-                r#"/v1/openapi.json has all fields; a duration is {"secs": 30, "nanos": 0}, and a probe is "http:/health", "tcp:5432" or "cmd:COMMAND""#,
+                r#"/v1/openapi.json has all fields; a duration is "30s", and a probe is "http:/health", "tcp:5432" or "cmd:COMMAND""#,
             ),
         };
         Err(error.into())
@@ -51,6 +57,34 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for WithSpec<T> {
 }
 
 impl<T: JsonSchema> Input for WithSpec<T> {
+    fn describe(description: &mut Description<'_>) {
+        <Json<T> as Input>::describe(description);
+    }
+}
+
+/// The same as [`WithSpec`], for a request whose connection then switches to frames.
+pub(crate) struct WithUpgrade<T>(T, OnUpgrade);
+
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for WithUpgrade<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(mut request: Request, state: &S) -> Result<Self, ApiError> {
+        let upgrade = request
+            .extensions_mut()
+            .remove::<OnUpgrade>()
+            .ok_or_else(|| {
+                let hint =
+                    format!("send the headers Connection: upgrade and Upgrade: {UPGRADE_PROTOCOL}");
+                invalid_request("it does not request an upgrade", &hint)
+            })?;
+        Ok(Self(
+            WithSpec::from_request(request, state).await?.0,
+            upgrade,
+        ))
+    }
+}
+
+impl<T: JsonSchema> Input for WithUpgrade<T> {
     fn describe(description: &mut Description<'_>) {
         <Json<T> as Input>::describe(description);
     }
@@ -87,6 +121,8 @@ fn invalid_request(mistake: &str, hint: &str) -> Error {
     Error::new(ErrorKind::InvalidInput, message).with_hint(hint)
 }
 
+type Progress = Result<JsonLines<OperationLine<ApplyEvent, Applied>>, ApiError>;
+
 /// The project and the service.
 type ServicePath = Path<(String, String)>;
 
@@ -111,8 +147,39 @@ where
 pub(crate) async fn apply(
     State(node): State<NodeParts>,
     WithSpec(request): WithSpec<ApplyRequest>,
-) -> Result<JsonLines<OperationLine<ApplyEvent, Applied>>, ApiError> {
+) -> Progress {
     Ok(stream_lines(node.deployments().apply_with(&request).await?))
+}
+
+pub(crate) async fn scale(
+    State(node): State<NodeParts>,
+    path: ServicePath,
+    Json(request): Json<ScaleRequest>,
+) -> Progress {
+    Ok(stream_lines(
+        node.deployments()
+            .scale(&name(path), request.replicas)
+            .await?,
+    ))
+}
+
+pub(crate) async fn stop(State(node): State<NodeParts>, path: ServicePath) -> Progress {
+    Ok(stream_lines(node.deployments().stop(&name(path)).await?))
+}
+
+pub(crate) async fn start(State(node): State<NodeParts>, path: ServicePath) -> Progress {
+    Ok(stream_lines(node.deployments().start(&name(path)).await?))
+}
+
+pub(crate) async fn restart(State(node): State<NodeParts>, path: ServicePath) -> Progress {
+    Ok(stream_lines(node.deployments().restart(&name(path)).await?))
+}
+
+pub(crate) async fn usage(
+    State(node): State<NodeParts>,
+    path: ServicePath,
+) -> ApiResult<Vec<ReplicaUsage>> {
+    Ok(Json(node.deployments().usage(&name(path)).await?))
 }
 
 pub(crate) async fn list(State(node): State<NodeParts>) -> ApiResult<Vec<Deployment>> {
@@ -165,7 +232,7 @@ pub(crate) async fn rollback(
     State(node): State<NodeParts>,
     path: ServicePath,
     RollbackBody(request): RollbackBody,
-) -> Result<JsonLines<OperationLine<ApplyEvent, Applied>>, ApiError> {
+) -> Progress {
     let operation = node.deployments().rollback(&name(path), &request).await?;
     Ok(stream_lines(operation))
 }
@@ -187,6 +254,42 @@ pub(crate) async fn run(
     WithSpec(request): WithSpec<CommandRequest>,
 ) -> Result<JsonLines<OperationLine<LogLine, i32>>, ApiError> {
     Ok(stream_lines(node.deployments().run(&request).await?))
+}
+
+pub(crate) async fn run_interactive(
+    State(node): State<NodeParts>,
+    WithUpgrade(body, upgrade): WithUpgrade<InteractiveCommand>,
+) -> Result<Upgrade, ApiError> {
+    let exec = node
+        .deployments()
+        .run_interactive(&body.request, body.terminal)
+        .await?;
+    Ok(relay_after(upgrade, exec))
+}
+
+pub(crate) async fn exec(
+    State(node): State<NodeParts>,
+    path: ServicePath,
+    WithUpgrade(request, upgrade): WithUpgrade<ExecRequest>,
+) -> Result<Upgrade, ApiError> {
+    let exec = node.deployments().exec(&name(path), &request).await?;
+    Ok(relay_after(upgrade, exec))
+}
+
+pub(crate) async fn upload_image(
+    State(node): State<NodeParts>,
+    Query(query): Query<ImageQuery>,
+    body: Body,
+) -> ApiResult<String> {
+    let archive = body
+        .into_data_stream()
+        .map_err(std::io::Error::other)
+        .boxed();
+    Ok(Json(
+        node.deployments()
+            .upload_image(&query.name, archive)
+            .await?,
+    ))
 }
 
 pub(crate) async fn list_volumes(State(node): State<NodeParts>) -> ApiResult<Vec<VolumeStatus>> {

@@ -4,27 +4,31 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use arpanet_core::deployment::{
-    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, LogLine, Operation,
-    PastVersion, Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update, VolumeStatus,
+    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, ExecRequest,
+    ImageArchive, LogLine, Operation, PastVersion, ReplicaUsage, Revision, RollbackRequest,
+    ServiceRemoval, ServiceSpec, Update, VolumeStatus,
 };
-use arpanet_core::runtime::LogOptions;
+use arpanet_core::runtime::{Exec, LogOptions};
 use arpanet_core::{Error, ErrorKind, Result};
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
-use reqwest::{Method, RequestBuilder, Response};
+use reqwest::{Body, Method, RequestBuilder, Response, header};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{NodeClient, encode_segment, unreadable_response};
-use crate::{JsonLines, LogQuery, OperationLine, RemovalQuery, SpecQuery};
+use crate::{
+    InteractiveCommand, JsonLines, LogQuery, OperationLine, RemovalQuery, ScaleRequest, SpecQuery,
+    UPGRADE_PROTOCOL, stdio_frames,
+};
 
 const PATH: &str = "/v1/deployments";
 
 impl NodeClient {
     /// Returns the service API. Its calls fail as [`Incompatible`](ErrorKind::Incompatible) if the agent has version 0.1.3 or older.
     ///
-    /// `spec`, `history`, `rollback` and `past_logs` also fail that way with version 0.1.4.
+    /// Version 0.1.4 has only `apply`, `get`, `list`, `logs`, `run`, `remove` and the calls for volumes.
     #[must_use]
     pub fn deployments(&self) -> Arc<dyn Deployments> {
         Arc::new(AgentDeployments(self.clone()))
@@ -52,11 +56,10 @@ impl AgentDeployments {
 
     /// An earlier agent reports a missing route like a missing service. Only an existing route rejects `OPTIONS` as a wrong method.
     async fn send(&self, request: RequestBuilder) -> Result<Response> {
-        let copy = request.try_clone().and_then(|copy| copy.build().ok());
-        let path = copy.as_ref().map(|copy| copy.url().path());
-        // The other routes are as old as the list.
-        let route = path.filter(|path| path.starts_with(PATH)).unwrap_or(PATH);
-        let probe = self.0.request(Method::OPTIONS, route);
+        let (client, request) = request.build_split();
+        let request = request.map_err(unreadable_response)?;
+        let probe = self.0.request(Method::OPTIONS, request.url().path());
+        let request = RequestBuilder::from_parts(client, request);
         let is_missing = |result: &Result<Response>| {
             (result.as_ref()).is_err_and(|error| error.kind() == ErrorKind::NotFound)
         };
@@ -72,6 +75,17 @@ impl AgentDeployments {
     async fn json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T> {
         let response = self.send(request).await?;
         response.json().await.map_err(unreadable_response)
+    }
+
+    async fn attach(&self, path: &str, body: &impl Serialize) -> Result<Exec> {
+        let request = self.0.request(Method::POST, path).json(body);
+        let request = request
+            .header(header::CONNECTION, "upgrade")
+            .header(header::UPGRADE, UPGRADE_PROTOCOL);
+        let connection = self.send(request).await?.upgrade().await;
+        Ok(stdio_frames::into_exec(
+            connection.map_err(unreadable_response)?,
+        ))
     }
 
     async fn begin<E, T>(&self, path: &str, body: &impl Serialize) -> Result<Operation<E, T>>
@@ -161,6 +175,58 @@ impl Deployments for AgentDeployments {
             volumes: with_volumes,
         }))
         .await
+    }
+
+    async fn scale(&self, name: &str, replicas: u32) -> Result<Operation<ApplyEvent, Applied>> {
+        self.begin(
+            &format!("{}/scale", path_of(name)?),
+            &ScaleRequest { replicas },
+        )
+        .await
+    }
+
+    async fn stop(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        self.begin(&format!("{}/stop", path_of(name)?), &()).await
+    }
+
+    async fn start(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        self.begin(&format!("{}/start", path_of(name)?), &()).await
+    }
+
+    async fn restart(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        self.begin(&format!("{}/restart", path_of(name)?), &())
+            .await
+    }
+
+    async fn usage(&self, name: &str) -> Result<Vec<ReplicaUsage>> {
+        self.json(self.get_below(name, "usage")?).await
+    }
+
+    async fn run_interactive(
+        &self,
+        request: &CommandRequest,
+        terminal: Option<(u16, u16)>,
+    ) -> Result<Exec> {
+        request.spec.validate()?;
+        let request = request.clone();
+        self.attach(
+            "/v1/commands/interactive",
+            &InteractiveCommand { request, terminal },
+        )
+        .await
+    }
+
+    async fn exec(&self, name: &str, request: &ExecRequest) -> Result<Exec> {
+        self.attach(&format!("{}/exec", path_of(name)?), request)
+            .await
+    }
+
+    async fn upload_image(&self, name: &str, archive: ImageArchive) -> Result<String> {
+        let request = self
+            .0
+            .request(Method::PUT, "/v1/images")
+            .query(&[("name", name)]);
+        self.json(request.body(Body::wrap_stream(archive))).await
     }
 
     async fn volumes(&self) -> Result<Vec<VolumeStatus>> {

@@ -1,5 +1,6 @@
 //! The client of the API.
 
+mod cluster_api;
 mod containers;
 mod deployments;
 mod store;

@@ -1,6 +1,6 @@
 //! The forms of the service API that exist only in HTTP.
 
-use arpanet_core::deployment::Update;
+use arpanet_core::deployment::{CommandRequest, Update};
 use serde::{Deserialize, Serialize};
 
 use crate::ErrorReport;
@@ -71,4 +71,37 @@ pub struct SpecQuery {
     /// Whether the spec includes the values of its variables and the contents of its files. Otherwise they are empty.
     #[serde(default)]
     pub secrets: bool,
+}
+
+/// A request to scale a service.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ScaleRequest {
+    /// The number of replicas, from 1 to 200.
+    pub replicas: u32,
+}
+
+/// A request to run a command once, with standard input.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct InteractiveCommand {
+    /// The command.
+    pub request: CommandRequest,
+    /// The columns and rows of its terminal, which combines both output streams. By default, it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub terminal: Option<(u16, u16)>,
+}
+
+/// The query of an upload.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ImageQuery {
+    /// The name that the image gets, such as `shop.apps.internal/web:1`.
+    pub name: String,
 }

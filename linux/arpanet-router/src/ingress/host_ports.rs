@@ -14,6 +14,7 @@ use crate::config::RouterConfig;
 
 const SSH_DIRECTORY: &str = "/etc/ssh";
 const SSH_PORT: u16 = 22;
+const FOR_SSH: &str = "it is reserved for SSH";
 
 /// Why a port is not forwarded, and a hint.
 pub(super) type Problem = (String, &'static str);
@@ -112,18 +113,27 @@ pub(super) fn protected_ports(
     config: &RouterConfig,
     plan: &IngressPlan,
 ) -> BTreeMap<PublicPort, &'static str> {
-    let directory = Path::new(SSH_DIRECTORY);
-    let ssh = ssh_ports(directory).into_iter().map(PublicPort::tcp);
     // The start of a container has found its published port free, so only a known server can need it.
-    let has_server = directory.join("sshd_config").exists();
-    let ssh = ssh.filter(|port| has_server || !plan.published.contains_key(port));
-    let ssh = ssh.map(|port| (port, "it is reserved for SSH"));
+    let has_server = Path::new(SSH_DIRECTORY).join("sshd_config").exists();
+    let mut ports = reserved_ports(config);
+    ports.retain(|port, reason| {
+        plan.ports.contains_key(port)
+            && (has_server || *reason != FOR_SSH || !plan.published.contains_key(port))
+    });
+    ports
+}
+
+/// Returns the ports that this host never forwards for ingress, with the reasons.
+pub(crate) fn reserved_ports(config: &RouterConfig) -> BTreeMap<PublicPort, &'static str> {
+    let ssh = ssh_ports(Path::new(SSH_DIRECTORY))
+        .into_iter()
+        .map(|port| (PublicPort::tcp(port), FOR_SSH));
     let own = [PublicPort::tcp(config.port), PublicPort::udp(config.port)];
     let own = own
         .into_iter()
         .chain(config.tunnel_port.map(PublicPort::udp));
-    let all = ssh.chain(own.map(|it| (it, "the nodes use it for each other")));
-    all.filter(|it| plan.ports.contains_key(&it.0)).collect()
+    ssh.chain(own.map(|it| (it, "the nodes use it for each other")))
+        .collect()
 }
 
 /// Returns the ports in the configuration of OpenSSH, or its default.

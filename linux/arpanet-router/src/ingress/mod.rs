@@ -33,6 +33,7 @@ use tokio::time::Instant;
 
 use self::host::HostIngress;
 pub(crate) use self::host::remove as remove_from_host;
+pub(crate) use self::host_ports::reserved_ports;
 pub use self::inline_form::client_prefix;
 use self::ipv6_clients::Ipv6Clients;
 use self::reservations::Reservations;

@@ -10,7 +10,8 @@ use serde_json::json;
 use super::rollout::{Rollout, Scope};
 use super::spec::ValidSpec;
 use super::{
-    Events, check_not_composed, check_releases, protection, provisions, spawn_operation, state,
+    Events, check_not_composed, check_releases, images, protection, provisions, spawn_operation,
+    state,
 };
 use crate::model::{Caller, CallerKind, NUMBER_MARK, StoredRevision, data_of, revision_of};
 use crate::services::Services;
@@ -22,9 +23,19 @@ pub(super) async fn begin(
     services: Arc<Services>,
     request: ApplyRequest,
 ) -> Result<Operation<ApplyEvent, Applied>> {
-    let (site, valid) = (Arc::clone(&services.site), ValidSpec::new(request.spec)?);
+    let (site, mut valid) = (Arc::clone(&services.site), ValidSpec::new(request.spec)?);
     let service = valid.service();
     check_releases(&site)?;
+    provisions::check_ingress(&site, &valid).await?;
+    if let Some(router) = valid
+        .spec
+        .open_to
+        .as_ref()
+        .filter(|_| valid.spec.replicas > 0)
+    {
+        valid.router_network =
+            Some(provisions::router_network(&services, &router.to_lowercase()).await?);
+    }
     let turn = match request.dry_run {
         true => None,
         false => Some(site.lock(ClusterLock::Apply(service.clone())).await?),
@@ -69,14 +80,14 @@ async fn run(
     let (site, local) = (Arc::clone(&services.site), services.site.local.node);
     provisions::check_networks(&site, valid)?;
     let before_pull = || {
-        let event = ApplyEvent::new(ApplyStage::Pulling, valid.image().to_owned(), local);
+        let event = ApplyEvent::now(ApplyStage::Pulling, valid.image(), local);
         let _ = events.try_send(Update::Event(event));
     };
-    let image = provisions::image(&services, valid, credentials.as_ref(), before_pull).await?;
+    let image = images::provide(&services, valid, credentials.as_ref(), before_pull).await?;
     if let Some(credentials) = credentials.filter(|_| turn.is_some()) {
         services
             .images
-            .keep_credentials(valid.image(), &credentials)
+            .keep_credentials(valid.image(), &credentials, &valid.project)
             .await;
     }
     let template = valid.template(&image.latest.id);
@@ -117,6 +128,15 @@ async fn run(
         applied.warnings.extend(unprotected);
     }
     Ok(applied)
+}
+
+/// Returns the warnings for a service whose volumes exist, once its replicas can fail over.
+pub(super) async fn warn_after_rollout(services: &Services, valid: &ValidSpec) -> Vec<String> {
+    [
+        warn_about_volumes(&services.site, valid),
+        protection::wait(&services.inventories, valid).await,
+    ]
+    .concat()
 }
 
 fn warn_about_volumes(site: &Site, valid: &ValidSpec) -> Vec<String> {

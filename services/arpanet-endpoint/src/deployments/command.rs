@@ -1,94 +1,322 @@
-//! Runs a command once in the image and the networks of a service.
+//! Runs a command: once in the image and the networks of a service, or in one of its replicas.
 
+use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
-use arpanet_core::deployment::{CommandRequest, LogLine, Operation, Update};
-use arpanet_core::runtime::LogOptions;
-use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_core::deployment::{CommandRequest, ExecRequest, LogLine, Operation, Update};
+use arpanet_core::runtime::{
+    Exec, ExecInput, ExecOutput, ExecSpec, LogOptions, RegistryCredentials,
+};
+use arpanet_core::{Error, ErrorKind, Result, Runtime};
+use serde_json::json;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 
 use super::spec::ValidSpec;
-use super::{Events, check_releases, provisions, spawn_operation};
+use super::{
+    Events, check_releases, exists, images, missing, provisions, spawn_operation, stopped,
+};
 use crate::decisions::request::ContainerRequest;
-use crate::model::Removal;
+use crate::docker::{ContainerId, labels};
+use crate::model::{AnyContainer, Place, Removal, ServiceId};
 use crate::services::Services;
 use crate::services::creation::Created;
 use crate::services::start::Inspected;
-use crate::transport::{Parameters, RemovalOptions};
+use crate::transport::{Engine, Parameters, RemovalOptions, attach};
+
+/// The parts of input and output that wait for a slow command or caller.
+const QUEUED_PARTS: usize = 16;
+
+/// A valid request for a command.
+struct Command {
+    services: Arc<Services>,
+    valid: ValidSpec,
+    creation: ContainerRequest,
+    credentials: Option<RegistryCredentials>,
+}
 
 pub(super) fn begin(
     services: Arc<Services>,
     request: CommandRequest,
 ) -> Result<Operation<LogLine, i32>> {
-    let (site, valid) = (Arc::clone(&services.site), ValidSpec::new(request.spec)?);
-    if request.command.is_empty() {
-        let error = Error::new(ErrorKind::InvalidInput, "the command is empty");
-        return Err(error.with_hint("give it as a list, such as [\"rake\", \"db:migrate\"]"));
+    let (site, limit) = (Arc::clone(&services.site), request.timeout);
+    let command = Command::new(Arc::clone(&services), request)?;
+    Ok(spawn_operation(&site, |events| {
+        command.with_container(move |created| async move {
+            start(&services, &created).await?;
+            // An engine whose logging driver keeps nothing still has the exit code.
+            let (result, _) = tokio::join!(wait(&created, limit), forward_lines(&created, &events));
+            match (result?, limit) {
+                ((_, true), Some(limit)) => {
+                    let (name, limit) = (created.plan.replica(), humantime::format_duration(limit));
+                    let message =
+                        format!("{name} was stopped, because it has not ended within {limit}");
+                    Err(Error::new(ErrorKind::Timeout, message)
+                        .with_hint("raise the timeout of the request"))
+                }
+                ((code, _), _) => Ok(code),
+            }
+        })
+    }))
+}
+
+/// Returns when the command has started.
+pub(super) async fn begin_interactive(
+    services: Arc<Services>,
+    request: CommandRequest,
+    terminal: Option<(u16, u16)>,
+) -> Result<Exec> {
+    let (site, limit) = (Arc::clone(&services.site), request.timeout);
+    let mut command = Command::new(Arc::clone(&services), request)?;
+    let settings = &mut command.creation.settings.json;
+    for name in ["OpenStdin", "StdinOnce", "AttachStdin"] {
+        settings[name] = true.into();
     }
-    check_releases(&site)?;
-    provisions::check_networks(&site, &valid)?;
-    let name = format!("{}run-{:08x}", valid.prefix(), rand::random::<u32>());
-    let settings = valid.command(&request.command);
-    let creation = ContainerRequest::new(&name, settings, Parameters::default())?;
-    Ok(spawn_operation(&site, |events| async move {
-        provisions::image(&services, &valid, request.credentials.as_ref(), || ()).await?;
-        if let Some(credentials) = &request.credentials {
+    if let Some((columns, rows)) = terminal {
+        settings["Tty"] = true.into();
+        settings["HostConfig"]["ConsoleSize"] = json!([rows, columns]);
+    }
+    let ((to_command, input), (output, from_command)) =
+        (mpsc::channel(QUEUED_PARTS), mpsc::channel(QUEUED_PARTS));
+    let ((has_started, start), (end, result)) = (oneshot::channel(), oneshot::channel());
+    let session = Session {
+        terminal,
+        limit,
+        input,
+        output: output.clone(),
+        has_started,
+    };
+    site.spawn(async move {
+        let result = command
+            .with_container(|created| session.run(services, created))
+            .await;
+        if let Ok(code) = result {
+            let _ = output.send(ExecOutput::Exited(code)).await;
+        }
+        end.send(result).is_ok()
+    });
+    match start.await {
+        Ok(()) => Ok(Exec::new(to_command, from_command)),
+        Err(_) => Err(result
+            .await
+            .ok()
+            .and_then(Result::err)
+            .unwrap_or_else(stopped)),
+    }
+}
+
+impl Command {
+    fn new(services: Arc<Services>, request: CommandRequest) -> Result<Self> {
+        let valid = ValidSpec::new(request.spec)?;
+        check_not_empty(&request.command)?;
+        if request.timeout.is_some_and(|time| time.is_zero()) {
+            let error = Error::new(ErrorKind::InvalidInput, "the timeout cannot be 0");
+            return Err(error.with_hint("omit it for a command without a limit"));
+        }
+        check_releases(&services.site)?;
+        provisions::check_networks(&services.site, &valid)?;
+        let name = format!("{}run-{:08x}", valid.prefix(), rand::random::<u32>());
+        let mut settings = valid.command(&request.command);
+        // An empty value hides that of the image.
+        let seconds = request.timeout.map(|time| time.as_secs().to_string());
+        settings.set_label(labels::TIMEOUT, seconds.unwrap_or_default());
+        Ok(Self {
+            creation: ContainerRequest::new(&name, settings, Parameters::default())?,
+            credentials: request.credentials,
+            services,
+            valid,
+        })
+    }
+
+    /// Creates the container, passes it to `run`, and removes it.
+    async fn with_container<F: Future<Output = Result<i32>>>(
+        self,
+        run: impl FnOnce(Arc<Created>) -> F,
+    ) -> Result<i32> {
+        let Self {
+            services,
+            valid,
+            creation,
+            credentials,
+        } = self;
+        images::provide(&services, &valid, credentials.as_ref(), || ()).await?;
+        if let Some(credentials) = &credentials {
             services
                 .images
-                .keep_credentials(valid.image(), credentials)
+                .keep_credentials(valid.image(), credentials, &valid.project)
                 .await;
         }
         let network = provisions::hold_network(&services.site, &creation.settings).await?;
         let create_and_run = async {
-            let created = provisions::create(&services, &valid.uploads(), creation).await?;
+            let created =
+                Arc::new(provisions::create(&services, &valid.uploads(), creation).await?);
             let _ = created.engine.announce(&[created.container.id()]).await;
             drop(network);
-            let result = run(&services, &created, &events).await;
+            let result = run(Arc::clone(&created)).await;
             remove(&services, &created).await;
             result
         };
         let result = create_and_run.await;
         provisions::release_network(&services, &valid.project).await;
         result
-    }))
+    }
 }
 
-async fn run(services: &Services, created: &Created, events: &Events<LogLine, i32>) -> Result<i32> {
-    let (engine, id, name) = (
-        &created.engine,
-        created.container.id(),
-        created.plan.replica(),
-    );
+fn check_not_empty(command: &[String]) -> Result<()> {
+    if !command.is_empty() {
+        return Ok(());
+    }
+    let error = Error::new(ErrorKind::InvalidInput, "the command is empty");
+    Err(error.with_hint("give it as a list, such as [\"rake\", \"db:migrate\"]"))
+}
+
+async fn start(services: &Services, created: &Created) -> Result<()> {
+    let (engine, id) = (&created.engine, created.container.id());
     let inspected = engine.inspect(id).await?;
     let command = Inspected::new(&services.inventories, engine, &inspected);
     command.start(&[], &Parameters::default()).await?;
-    let forward_output = async {
-        let mut output = engine.logs(id, &LogOptions::all().follow()).await?;
-        while let Some(entry) = output.next().await? {
-            let line = LogLine::new(name.to_owned(), engine.node, entry.stream, entry.text);
-            if events.send(Update::Event(line)).await.is_err() {
-                break;
-            }
+    Ok(())
+}
+
+/// Returns the exit code, and whether the command was stopped at its time limit.
+async fn wait(created: &Created, limit: Option<Duration>) -> Result<(i32, bool)> {
+    let (engine, id) = (&created.engine, created.container.id());
+    let result = async {
+        if let Ok(code) = timeout(limit.unwrap_or(Duration::MAX), engine.wait(id)).await {
+            return Ok((code?, false));
         }
-        Ok::<_, crate::error::Error>(())
+        engine.stop(id).await?;
+        Ok::<_, crate::error::Error>((engine.wait(id).await?, true))
     };
-    // An engine whose logging driver keeps nothing still has the exit code.
-    let (code, _) = tokio::join!(engine.wait(id), forward_output);
-    Ok(code.map_err(|error| error.context(format!("the result of {name} is unknown")))?)
+    let context = format!("the result of {} is unknown", created.plan.replica());
+    Ok(result.await.map_err(|error| error.context(context))?)
+}
+
+async fn forward_lines(created: &Created, events: &Events<LogLine, i32>) -> Result<()> {
+    let (engine, options) = (&created.engine, LogOptions::all().follow());
+    let mut output = engine.logs(created.container.id(), &options).await?;
+    while let Some(entry) = output.next().await? {
+        let line = entry.into_line(created.plan.replica(), engine.node);
+        if events.send(Update::Event(line)).await.is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// The caller's side of a command with input.
+struct Session {
+    terminal: Option<(u16, u16)>,
+    limit: Option<Duration>,
+    input: mpsc::Receiver<ExecInput>,
+    output: mpsc::Sender<ExecOutput>,
+    has_started: oneshot::Sender<()>,
+}
+
+impl Session {
+    async fn run(self, services: Arc<Services>, created: Arc<Created>) -> Result<i32> {
+        let (engine, id) = (&created.engine, created.container.id());
+        let (reader, writer) = tokio::io::split(engine.attach(id).await?);
+        start(&services, &created).await?;
+        if let Some(size) = self.terminal {
+            engine.resize(id, size).await;
+        }
+        let _ = self.has_started.send(());
+        let kill_if_abandoned = async {
+            engine.forward_input(id, self.input, writer).await;
+            self.output.closed().await;
+            let _ = engine.kill(id).await;
+            pending().await
+        };
+        let output = attach::forward_output(reader, self.terminal.is_some(), &self.output);
+        let output = engine.down.run_until_cancelled(output);
+        let end = async { tokio::join!(wait(&created, self.limit), output).0 };
+        tokio::select! {
+            result = end => Ok(result?.0),
+            never = kill_if_abandoned => never,
+        }
+    }
 }
 
 /// A command that still runs stays, because only the connection to its node can have failed.
 async fn remove(services: &Services, created: &Created) {
     let (engine, id) = (&created.engine, created.container.id());
+    if remove_with_volumes(engine, id, false).await.is_err() {
+        let mut removal = Removal::new(engine.node, &created.plan.placed.key);
+        (removal.with_volumes, removal.only_if_stopped) = (true, true);
+        let _ = services.inventories.remove_later(removal).await;
+    }
+}
+
+/// Removes the container of a command, and its anonymous volumes.
+pub(super) async fn remove_with_volumes(
+    engine: &Engine,
+    id: &ContainerId,
+    force: bool,
+) -> Result<()> {
     let options = RemovalOptions {
+        force,
         with_volumes: true,
         ..RemovalOptions::PLAIN
     };
-    match engine.remove(id, options).await {
-        Ok(()) => drop(engine.announce(&[id]).await),
-        Err(_) => {
-            let mut removal = Removal::new(engine.node, &created.plan.placed.key);
-            (removal.with_volumes, removal.only_if_stopped) = (true, true);
-            let _ = services.inventories.remove_later(removal).await;
+    engine.remove(id, options).await?;
+    let _ = engine.announce(&[id]).await;
+    Ok(())
+}
+
+pub(super) async fn exec(
+    services: &Services,
+    service: &ServiceId,
+    request: &ExecRequest,
+) -> Result<Exec> {
+    check_not_empty(&request.command)?;
+    if !exists(services, service) {
+        return Err(missing(service));
+    }
+    let (nodes, mut replicas) = (services.site.nodes(), Vec::new());
+    for known in services.inventories.replicas_of(&nodes, service) {
+        if known.place() == Place::Current
+            && request
+                .replica
+                .as_ref()
+                .is_none_or(|name| known.name.as_str() == name)
+        {
+            let node = nodes
+                .container(&known.id)
+                .and_then(|(node, _)| node.engine.as_ref());
+            replicas.push((known, node.filter(|_| known.is_running)));
         }
     }
+    let running = replicas
+        .iter()
+        .filter_map(|(known, engine)| Some((known, (*engine)?)));
+    let Some((known, engine)) =
+        running.min_by_key(|(known, _)| (!known.is_serving(), known.number()))
+    else {
+        let (kind, message) = match request.replica.as_deref().map(Error::sanitize) {
+            Some(name) if replicas.is_empty() => (
+                ErrorKind::NotFound,
+                format!("{service} has no replica {name}"),
+            ),
+            Some(name) => (
+                ErrorKind::Unavailable,
+                format!("{name} does not run on a reachable node"),
+            ),
+            None => (
+                ErrorKind::Unavailable,
+                format!("no replica of {service} runs on a reachable node"),
+            ),
+        };
+        let hint = format!("GET /v1/deployments/{service} lists its replicas with their states");
+        return Err(Error::new(kind, message).with_hint(hint));
+    };
+    let mut spec = ExecSpec::new(&request.command);
+    spec.terminal = request.terminal;
+    services
+        .site
+        .cluster
+        .on(engine.node)
+        .exec(&known.name.parse()?, &spec)
+        .await
 }

@@ -34,9 +34,18 @@ pub(super) async fn read(services: &Services, service: &ServiceId) -> Result<Des
     } else if !exists(services, service) {
         return Err(missing(service));
     }
-    let hint = "it gets one at the end of a deploy through the cluster endpoint, as with docker --context arpanet2 compose up";
+    let hint = "it gets one at the end of its next deploy through the cluster";
     let message = format!("the service {service} has no revision yet");
     Err(not_found(message, hint))
+}
+
+/// Same as [`read`], and fails for a service of Compose.
+pub(super) async fn read_applied(services: &Services, service: &ServiceId) -> Result<DesiredState> {
+    let desired = read(services, service).await?;
+    match desired.versions.is_applied {
+        true => Ok(desired),
+        false => Err(super::composed(service).into()),
+    }
 }
 
 fn not_found(message: String, hint: impl Into<String>) -> Error {
@@ -51,10 +60,7 @@ pub(super) async fn spec(
     let desired = read(services, service).await?;
     let Some(current) = desired.current().filter(|_| desired.versions.is_applied) else {
         let message = format!("{service} belongs to Docker Compose, and has no spec");
-        return Err(not_found(
-            message,
-            "docker compose config prints its settings",
-        ));
+        return Err(not_found(message, "its compose file has its settings"));
     };
     let template = custody::load_template(&services.site, service, current).await?;
     let Some(mut spec) = template.spec else {
@@ -88,7 +94,7 @@ pub(super) async fn past_logs(
             let previous = desired.history().get(1);
             (
                 previous.ok_or_else(|| no_previous(service))?.id.clone(),
-                "the logging driver of its containers must be one that docker logs can read",
+                "the logging driver of its containers must be one that Docker can read",
             )
         }
     };
@@ -114,6 +120,6 @@ pub(super) async fn past_logs(
 }
 
 pub(super) fn no_previous(service: &ServiceId) -> Error {
-    let hint = format!("arpanet2 history {service} lists its revisions");
+    let hint = format!("GET /v1/deployments/{service}/history lists its revisions");
     not_found(format!("{service} has no earlier revision"), hint)
 }

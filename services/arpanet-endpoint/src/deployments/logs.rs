@@ -11,11 +11,12 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::{missing, stopped};
+use super::{missing, state, stopped};
 use crate::docker::{ContainerId, ContainerIdBuf};
 use crate::error::Result;
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, Place, ServiceId};
+use crate::transport::logs::LogEntry;
 use crate::transport::{Node, RETRY_INTERVAL};
 
 /// The lines that wait for a slow reader.
@@ -62,7 +63,7 @@ impl Follower {
     fn containers(&self) -> BTreeSet<ContainerIdBuf> {
         let (nodes, removals) = (self.inventories.site.nodes(), self.inventories.removals());
         let members = nodes.containers().filter(|known| {
-            known.is_in_unit(&self.service)
+            state::belongs_to(known, &self.service)
                 && known.place() != Place::Temporary
                 && !removals.covers(*known)
         });
@@ -108,13 +109,13 @@ impl Follower {
                 Err(error) if has_failed || error.is_not_found() || error.is_conflict() => {}
                 Err(error) => {
                     has_failed = true;
-                    self.send(
-                        &node,
-                        &known,
+                    let (stream, time, text) = (
                         OutputStream::Stderr,
+                        Some(SystemTime::now()),
                         format!("arpanet2: {error}"),
-                    )
-                    .await;
+                    );
+                    self.send(&node, &known, LogEntry { stream, time, text })
+                        .await;
                 }
             }
             if !options.follow {
@@ -145,19 +146,13 @@ impl Follower {
         while let Some(entry) = output.next().await? {
             options.since =
                 (entry.time.map(|time| time + Duration::from_nanos(1))).or(options.since);
-            self.send(node, known, entry.stream, entry.text).await;
+            self.send(node, known, entry).await;
         }
         Ok(())
     }
 
-    async fn send(
-        &self,
-        node: &Node,
-        known: &ContainerSummary,
-        stream: OutputStream,
-        text: String,
-    ) {
-        let line = LogLine::new(known.replica().to_string(), node.address, stream, text);
+    async fn send(&self, node: &Node, known: &ContainerSummary, entry: LogEntry) {
+        let line = entry.into_line(known.replica(), node.address);
         let _ = self.lines.send(line).await;
     }
 }

@@ -6,7 +6,10 @@
 
 mod apply;
 mod command;
+mod hints;
 mod history;
+mod images;
+mod leftovers;
 mod logs;
 mod protection;
 mod provisions;
@@ -16,25 +19,31 @@ mod removal;
 mod repair;
 pub(crate) mod rollback;
 mod rollout;
+mod run_state;
 mod spec;
 mod state;
 mod successors;
+mod usage;
 
 use std::sync::Arc;
 
 use arpanet_core::deployment::{
-    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, LogLine, Operation,
-    PastVersion, Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update, VolumeStatus,
+    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, ExecRequest,
+    ImageArchive, LogLine, Operation, PastVersion, ReplicaUsage, Revision, RollbackRequest,
+    ServiceRemoval, ServiceSpec, Update, VolumeStatus,
 };
-use arpanet_core::runtime::{LogOptions, Mount};
+use arpanet_core::runtime::{Exec, LogOptions, Mount, validate_image_name};
 use arpanet_core::{Error, ErrorKind, Result};
 use async_trait::async_trait;
+use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use tokio::sync::mpsc;
 
+use self::rollback::Target;
+use crate::images::tags::normalize;
 use crate::model::{AnyContainer, Capability, Member, ServiceId, StoredRevision};
 use crate::services::{Services, reconciler};
-use crate::transport::{Engine, Node, Site};
+use crate::transport::{Engine, Node, Site, Verb, response};
 use crate::volumes;
 
 /// The events that wait for a slow caller. That is more than an `apply` of the largest service has.
@@ -67,7 +76,7 @@ impl ServiceApi {
 #[async_trait]
 impl Deployments for ServiceApi {
     async fn apply_with(&self, request: &ApplyRequest) -> Result<Operation<ApplyEvent, Applied>> {
-        apply::begin(self.services()?, request.clone()).await
+        explain(apply::begin(self.services()?, request.clone())).await
     }
 
     async fn get(&self, name: &str) -> Result<Deployment> {
@@ -88,11 +97,16 @@ impl Deployments for ServiceApi {
     }
 
     async fn spec(&self, name: &str, with_secrets: bool) -> Result<ServiceSpec> {
-        history::spec(&*self.services()?, &self.identify(name)?, with_secrets).await
+        explain(history::spec(
+            &*self.services()?,
+            &self.identify(name)?,
+            with_secrets,
+        ))
+        .await
     }
 
     async fn history(&self, name: &str) -> Result<Vec<Revision>> {
-        let desired = history::read(&*self.services()?, &self.identify(name)?).await?;
+        let desired = explain(history::read(&*self.services()?, &self.identify(name)?)).await?;
         let revisions = desired.history().iter();
         Ok(revisions.map(StoredRevision::describe).collect())
     }
@@ -102,20 +116,125 @@ impl Deployments for ServiceApi {
         name: &str,
         request: &RollbackRequest,
     ) -> Result<Operation<ApplyEvent, Applied>> {
-        rollback::begin(self.services()?, self.identify(name)?, request).await
+        explain(rollback::begin(
+            self.services()?,
+            self.identify(name)?,
+            Target::Earlier(request.clone()),
+        ))
+        .await
     }
 
     async fn past_logs(&self, name: &str, version: PastVersion) -> Result<Vec<LogLine>> {
-        history::past_logs(&*self.services()?, &self.identify(name)?, version).await
+        explain(history::past_logs(
+            &*self.services()?,
+            &self.identify(name)?,
+            version,
+        ))
+        .await
     }
 
     async fn run(&self, request: &CommandRequest) -> Result<Operation<LogLine, i32>> {
-        command::begin(self.services()?, request.clone())
+        command::begin(self.services()?, request.clone()).map_err(hints::for_programs)
     }
 
     async fn remove(&self, name: &str, with_volumes: bool) -> Result<ServiceRemoval> {
         let removal = removal::remove(self.services()?, self.identify(name)?, with_volumes);
-        Ok(self.0.site.complete(removal).await?)
+        explain(self.0.site.complete(removal)).await
+    }
+
+    async fn scale(&self, name: &str, replicas: u32) -> Result<Operation<ApplyEvent, Applied>> {
+        if !(1..=ServiceSpec::MAX_REPLICAS).contains(&replicas) {
+            let error = Error::new(
+                ErrorKind::InvalidInput,
+                format!("a service cannot be scaled to {replicas} replicas"),
+            );
+            return Err(error.with_hint(format!(
+                "use 1 to {}, or stop or remove the service",
+                ServiceSpec::MAX_REPLICAS
+            )));
+        }
+        explain(rollback::begin(
+            self.services()?,
+            self.identify(name)?,
+            Target::Current(Some(replicas)),
+        ))
+        .await
+    }
+
+    async fn stop(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        explain(run_state::begin(
+            self.services()?,
+            self.identify(name)?,
+            Verb::Stop,
+        ))
+        .await
+    }
+
+    async fn start(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        explain(rollback::begin(
+            self.services()?,
+            self.identify(name)?,
+            Target::Current(None),
+        ))
+        .await
+    }
+
+    async fn restart(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        explain(run_state::begin(
+            self.services()?,
+            self.identify(name)?,
+            Verb::Restart,
+        ))
+        .await
+    }
+
+    async fn usage(&self, name: &str) -> Result<Vec<ReplicaUsage>> {
+        usage::measure(&*self.services()?, &self.identify(name)?).await
+    }
+
+    async fn run_interactive(
+        &self,
+        request: &CommandRequest,
+        terminal: Option<(u16, u16)>,
+    ) -> Result<Exec> {
+        explain(command::begin_interactive(
+            self.services()?,
+            request.clone(),
+            terminal,
+        ))
+        .await
+    }
+
+    async fn exec(&self, name: &str, request: &ExecRequest) -> Result<Exec> {
+        explain(command::exec(
+            &*self.services()?,
+            &self.identify(name)?,
+            request,
+        ))
+        .await
+    }
+
+    async fn upload_image(&self, name: &str, archive: ImageArchive) -> Result<String> {
+        validate_image_name(name)?;
+        if name.contains('@') {
+            let error = Error::new(
+                ErrorKind::InvalidInput,
+                "the name of an uploaded image cannot have a digest",
+            );
+            return Err(error.with_hint("use a tag, as in shop.apps.internal/web:1"));
+        }
+        let (catalog, name) = (&self.services()?.images, normalize(name));
+        let (sender, body) = response::streamed_body();
+        let feed = async move {
+            let mut archive = archive;
+            while let Some(part) = archive.next().await
+                && sender.send(part).await.is_ok()
+            {}
+            drop(sender);
+            std::future::pending().await
+        };
+        let load = explain(volumes::image_upload::load(catalog, &name, body));
+        tokio::select! { result = load => result, never = feed => never }
     }
 
     async fn volumes(&self) -> Result<Vec<VolumeStatus>> {
@@ -141,13 +260,20 @@ impl Deployments for ServiceApi {
                 Error::new(ErrorKind::Conflict, message).with_hint("remove their service first")
             );
         }
-        volumes::removal::remove(inventories, name, false).await?;
+        explain(volumes::removal::remove(inventories, name, false)).await?;
         Ok(())
     }
 }
 
-/// Starts the repairs of services, which run until the endpoint stops.
-pub(crate) fn start_repairs(services: &Arc<Services>) {
+/// Runs a call, and gives its error a hint for programs.
+async fn explain<T, E: Into<Error>>(call: impl Future<Output = Result<T, E>>) -> Result<T> {
+    call.await
+        .map_err(|error| hints::for_programs(error.into()))
+}
+
+/// Starts the repairs of services and the removal of leftovers, which run until the endpoint stops.
+pub(crate) fn start_duties(services: &Arc<Services>) {
+    reconciler::run::<leftovers::Leftovers>(services);
     reconciler::run::<repair::Repairs>(services);
 }
 
@@ -177,7 +303,7 @@ fn stopped() -> Error {
 
 fn missing(service: &ServiceId) -> Error {
     let message = format!("the service {service} does not exist");
-    Error::new(ErrorKind::NotFound, message).with_hint("arpanet2 status lists the services")
+    Error::new(ErrorKind::NotFound, message).with_hint("GET /v1/deployments lists the services")
 }
 
 /// Sends the events of an operation.
@@ -193,19 +319,21 @@ where
 {
     let (sender, mut updates) = mpsc::channel(QUEUED_EVENTS);
     let call = call(sender.clone());
-    site.spawn(async move { sender.send(Update::End(call.await)).await.is_ok() });
+    site.spawn(async move { sender.send(Update::End(explain(call).await)).await.is_ok() });
     Operation::new(stream::poll_fn(move |context| updates.poll_recv(context)))
 }
 
 /// Fails if Compose has created one of the containers of a service.
 fn check_not_composed(service: &ServiceId, members: &[Member]) -> crate::error::Result<()> {
-    if members.iter().all(|member| member.is_applied) {
-        return Ok(());
+    match members.iter().all(|member| member.is_applied) {
+        true => Ok(()),
+        false => Err(composed(service)),
     }
+}
+
+fn composed(service: &ServiceId) -> crate::error::Error {
     let error = crate::error::Error::conflict(format!("{service} belongs to Docker Compose"));
-    Err(error.with_hint(
-        "change it with docker compose; after docker compose down, apply can create it with the same volumes",
-    ))
+    error.with_hint("change it with Compose; after Compose has removed it, apply can create it with the same volumes")
 }
 
 /// Fails if a reachable node could neither continue a deploy of `apply`, nor protect it from a prune.

@@ -1,10 +1,11 @@
-//! Provides the image, the networks and the files that the containers of a [`ValidSpec`] need.
+//! Provides the networks, the ports and the files that the containers of a [`ValidSpec`] need.
 
-use std::path::Path;
 use std::time::Duration;
 
+use arpanet_core::deployment::ServiceSpec;
+use arpanet_core::ingress::{PublicPort, accepting_addresses};
 use arpanet_core::network::NetworkSettings;
-use arpanet_core::runtime::{PullPolicy, PullRequest, RegistryCredentials};
+
 use arpanet_core::{Error, ErrorKind, Result};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
@@ -15,78 +16,18 @@ use crate::decisions::request::ContainerRequest;
 use crate::docker::{Settings, labels};
 use crate::error::Fault;
 use crate::files::uploads::{self, Upload};
-use crate::images::{ClusterImage, resolve};
-use crate::model::{AnyContainer, ContainerSummary};
+
+use crate::model::{AnyContainer, ContainerSummary, ServiceId};
 use crate::networks;
 use crate::services::Services;
 use crate::services::creation::{self, Created};
 use crate::transport::requests::ReleaseKeepers;
-use crate::transport::{ClusterLock, Lease, Node, RETRY_INTERVAL, RemovalOptions, Site};
+use crate::transport::{ClusterLock, Lease, RETRY_INTERVAL, RemovalOptions, Site};
 
+/// Marks the networks that the service API has created. Compose leaves its own ones until `down`.
+const OWNER_LABEL: (&str, &str) = ("arpanet.created-by", "service-api");
 /// Time in which the network of removed containers becomes unused.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Returns the image of a spec. This node pulls it if the policy says so, and calls `before_pull` first.
-pub(super) async fn image(
-    services: &Services,
-    valid: &ValidSpec,
-    credentials: Option<&RegistryCredentials>,
-    before_pull: impl FnOnce(),
-) -> Result<ClusterImage> {
-    let (site, name, policy) = (&services.site, valid.image(), valid.spec.container.pull);
-    let mut image = resolve(&services.images, name).await?;
-    if policy == PullPolicy::Always || (policy == PullPolicy::Missing && image.is_none()) {
-        before_pull();
-        let request = PullRequest::new(name).policy(PullPolicy::Always);
-        let request = request.credentials(credentials.cloned());
-        let pull = async { site.cluster.runtime()?.pull(&request).await?.finish().await };
-        let explain = |error| explain_missing(site, name, policy == PullPolicy::Missing, error);
-        pull.await.map_err(explain)?;
-        image = resolve(&services.images, name).await?;
-    }
-    let image = image.ok_or_else(|| {
-        let error = Error::new(ErrorKind::NotFound, format!("no node has the image {name}"));
-        let hint = "check its name, or build or pull it on any node";
-        explain_missing(site, name, true, error.with_hint(hint))
-    })?;
-    check_files(valid, &image).map(|()| image)
-}
-
-/// Names the nodes that are down, if a registry or the cluster lacks an image that any node `could_have`.
-fn explain_missing(site: &Site, name: &str, could_have: bool, error: Error) -> Error {
-    let nodes = site.nodes();
-    let is_down = |node: &&Node| node.info().is_some() && node.engine.is_none();
-    let down = Vec::from_iter(nodes.iter().filter(is_down).map(|node| &*node.name));
-    if down.is_empty() || !could_have {
-        return error;
-    }
-    let message = format!(
-        "no reachable node has the image {name}, and {} can have it: {error}",
-        down.join(" or ")
-    );
-    // A registry rejects the request for a repository that does not exist as it rejects wrong credentials.
-    let kind = if error.kind() == ErrorKind::NotFound {
-        ErrorKind::Unavailable
-    } else {
-        error.kind()
-    };
-    Error::new(kind, message).with_hint("start that node, or build or pull the image on another one; a rollback does not need its name")
-}
-
-/// A file in a mount would overwrite data, while the predecessor still runs.
-fn check_files(valid: &ValidSpec, image: &ClusterImage) -> Result<()> {
-    for mount in image.facts().mounts_with(&valid.replica("")) {
-        let mut paths = valid.spec.files.iter().map(|file| &file.path);
-        if let Some(path) = paths.find(|path| Path::new(path).starts_with(&mount.target)) {
-            let message = format!("the file {path} would be in the mount at {}", mount.target);
-            let error = Error::new(ErrorKind::InvalidInput, message);
-            return Err(
-                error.with_hint("give it a path outside of volumes, also of those of the image")
-            );
-        }
-    }
-    Ok(())
-}
 
 /// Returns the other project that owns the network `PROJECT_default`, as Compose's project `acme` can own `acme_shop_default`.
 fn foreign_owner(site: &Site, project: &str) -> Option<String> {
@@ -98,7 +39,7 @@ fn foreign_owner(site: &Site, project: &str) -> Option<String> {
 /// Returns the network of a project, if the service API creates it for a container with these settings.
 pub(super) fn own_network(settings: &Settings) -> Option<String> {
     let name = default_network(settings.labels().get(labels::PROJECT));
-    (settings.labels().is_applied() && settings.networks() == [name.clone()].into()).then_some(name)
+    (settings.labels().is_applied() && settings.networks().contains(&name)).then_some(name)
 }
 
 /// Fails if another project owns the [network](own_network) of a container.
@@ -122,7 +63,87 @@ pub(super) fn check_networks(site: &Site, valid: &ValidSpec) -> Result<()> {
     };
     let message = format!("the network {name} does not exist");
     let error = Error::new(ErrorKind::NotFound, message);
-    Err(error.with_hint(format!("create it with arpanet2 networks create {name}")))
+    Err(error.with_hint("create it with POST /v1/networks, or remove it from container.nets"))
+}
+
+/// Returns the network in which a router reaches the services that are open to it: that of its project, or else its first one.
+pub(super) async fn router_network(services: &Services, router: &str) -> Result<String> {
+    let (site, nodes) = (&services.site, services.site.nodes());
+    let (project, name) = ServiceSpec::split_name(router)?;
+    let (default, router) = (
+        default_network(project),
+        ServiceId::in_project(project, name),
+    );
+    let mut replicas = services.inventories.replicas_of(&nodes, &router);
+    replicas.sort_by_key(|known| !known.is_serving());
+    // All replicas can be on unreachable nodes.
+    let mut names = Vec::from_iter(replicas.first().map(|_| default.clone()));
+    for known in &replicas {
+        if let Some(engine) = nodes
+            .container(&known.id)
+            .and_then(|(node, _)| node.engine.as_ref())
+            && let Ok(container) = engine.inspect(&known.id).await
+        {
+            names = container.networks().cloned().collect();
+            break;
+        }
+    }
+    let usable = names
+        .into_iter()
+        .filter(|name| site.is_cluster_network(name));
+    usable
+        .min_by_key(|name| (*name != default, name.clone()))
+        .ok_or_else(|| {
+            let message = format!(
+                "the router {router} in open_to has no container in a network of the cluster"
+            );
+            Error::new(ErrorKind::NotFound, message).with_hint("apply the router first")
+        })
+}
+
+/// Fails if no node would open a port of ingress.
+pub(super) async fn check_ingress(site: &Site, valid: &ValidSpec) -> Result<()> {
+    let ports = valid.replica("").labels().public_ports().ingress;
+    if ports.is_empty() || valid.spec.replicas == 0 {
+        return Ok(());
+    }
+    let (nodes, mut statuses) = (site.nodes(), site.cluster.nodes().await?);
+    statuses.retain(|status| accepting_addresses(&status.labels).is_ok_and(|all| !all.is_empty()));
+    // A node without Docker does not publish its ports, which are usually those of this one.
+    let own = site.cluster.overlay().reserved_ports();
+    let reserved = |node| nodes.info(node).map_or(&own, |info| &info.reserved_ports);
+    let is_closed = |port: &PublicPort| {
+        statuses
+            .iter()
+            .all(|status| reserved(status.address).contains(port))
+    };
+    let Some(port) = ports.iter().map(|port| port.public()).find(is_closed) else {
+        return Ok(());
+    };
+    let (cause, hint) = match statuses.is_empty() {
+        true => (
+            "the label arpanet.ingress of each node excludes all ports",
+            "remove that label with PATCH /v1/nodes/NODE/labels, or use container.ports",
+        ),
+        false => (
+            "SSH or the nodes themselves need it",
+            "choose another public port",
+        ),
+    };
+    let message = format!(
+        "no node opens the port {port} in the ingress of {}, because {cause}",
+        valid.service()
+    );
+    Err(Error::new(ErrorKind::InvalidInput, message).with_hint(hint))
+}
+
+/// Returns the projects for which the service API has created a network.
+pub(super) fn projects_with_networks(site: &Site) -> Vec<String> {
+    let networks = site.cluster.network_list().into_iter();
+    let all = networks.filter_map(|status| Some(status.network?.settings.labels));
+    let own = all.filter(|labels| labels.contains_key(OWNER_LABEL.0));
+    own.filter_map(|mut all| all.remove(labels::PROJECT))
+        .collect()
 }
 
 /// Creates the network of the project if a container needs it. It is not removed as long as the caller has the lease.
@@ -137,7 +158,11 @@ pub(super) async fn hold_network(site: &Site, container: &Settings) -> Result<Le
     check_owner(site, container)?;
     if !site.is_cluster_network(&name) {
         // With these labels, Compose accepts the network for its services of the same project.
-        let all = [(labels::PROJECT, project), (labels::NETWORK, "default")];
+        let all = [
+            (labels::PROJECT, project),
+            (labels::NETWORK, "default"),
+            OWNER_LABEL,
+        ];
         let mut settings = NetworkSettings::default();
         settings.labels = all
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
@@ -158,7 +183,7 @@ pub(super) async fn hold_network(site: &Site, container: &Settings) -> Result<Le
     Ok(lease)
 }
 
-/// Removes the network of a project that has no containers. If that fails, a prune can remove it.
+/// Removes the network of a project that has no containers. If that fails, [`Leftovers`](super::leftovers::Leftovers) repeats it.
 pub(super) async fn release_network(services: &Services, project: &str) {
     let (site, name) = (&services.site, default_network(project));
     let Ok(_lease) = site.lock(ClusterLock::Project(project.to_owned())).await else {

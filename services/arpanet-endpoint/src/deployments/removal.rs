@@ -6,7 +6,7 @@ use std::sync::Arc;
 use arpanet_core::deployment::ServiceRemoval;
 use futures_util::future::join_all;
 
-use super::{check_not_composed, provisions};
+use super::{check_not_composed, images, provisions, state};
 use crate::decisions::ownership::is_foreign;
 use crate::docker::{Container, Labels, labels};
 use crate::error::{Fault, Optional, Result};
@@ -118,6 +118,9 @@ pub(super) async fn remove(
         }
     }
     provisions::release_network(&services, project).await;
+    if !report.removed.is_empty() || !report.pending.is_empty() {
+        release_project(&services, project).await;
+    }
     let pending = copies.extract_if(.., |(node, _)| node.engine.is_none());
     report.pending.extend(pending.map(|(_, copy)| copy.name.0));
     report
@@ -125,6 +128,13 @@ pub(super) async fn remove(
         .extend(copies.into_iter().map(|(_, copy)| copy.name.0));
     report.removed.sort();
     Ok(report)
+}
+
+/// Removes the images of a project if it has no further service.
+async fn release_project(services: &Services, project: &str) {
+    if !state::projects(&services.inventories).contains(project) {
+        images::remove_all(services, project).await;
+    }
 }
 
 /// `with_volumes` concerns the anonymous ones.

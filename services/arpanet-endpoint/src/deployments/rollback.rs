@@ -1,12 +1,15 @@
-//! Deploys a revision from the history of a service.
+//! Deploys a revision from the history of a service: an earlier one for a rollback, or the current one to scale or start it.
 
 use std::sync::Arc;
 
 use arpanet_core::deployment::{Applied, ApplyEvent, Operation, RollbackRequest};
 use arpanet_core::{Error, ErrorKind, Result};
 
+use serde::{Deserialize, Serialize};
+
 use super::rollout::{Rollout, Scope};
-use super::{Events, history, require_desired_states, spawn_operation};
+use super::spec::ValidSpec;
+use super::{Events, apply, history, require_desired_states, spawn_operation};
 use crate::model::{AnyContainer, Caller, CallerKind, DesiredState, ServiceId, StoredRevision};
 use crate::services::Services;
 use crate::services::revisions::{custody, images, recorder};
@@ -15,23 +18,42 @@ use crate::transport::{ClusterLock, peer_requests};
 /// The kind, the message and the hint of an error.
 type Failure = (ErrorKind, String, Option<String>);
 
+/// The revision and the replicas that a service gets.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Target {
+    /// An earlier revision, with the present number of replicas.
+    Earlier(RollbackRequest),
+    /// The current revision, with this number of replicas, or else with the present one.
+    Current(Option<u32>),
+}
+
 peer_requests! {
-    /// Makes the [creator](StoredRevision::creator) of a revision run a rollback, and replies at its end.
-    POST "services/rollback" since DESIRED_STATE: RollBack(service: String; request: RollbackRequest) -> Result<Applied, Failure>;
+    /// Makes the [creator](StoredRevision::creator) of a revision deploy it, and replies at its end.
+    POST "services/rollback" since DESIRED_STATE: RollBack(service: String; target: Target) -> Result<Applied, Failure>;
 }
 
 /// Returns when it is this call's turn, and the revision is known.
 pub(super) async fn begin(
     services: Arc<Services>,
     service: ServiceId,
-    request: &RollbackRequest,
+    mut target: Target,
 ) -> Result<Operation<ApplyEvent, Applied>> {
     let site = Arc::clone(&services.site);
     require_desired_states(&site)?;
     let turn = site.lock(ClusterLock::Apply(service.clone())).await?;
     recorder::catch_up(&services, &service).await;
-    let desired = history::read(&services, &service).await?;
-    let mut revision = select(&services, &desired, request).await?.clone();
+    let desired = match target {
+        Target::Earlier(_) => history::read(&services, &service).await?,
+        Target::Current(_) => history::read_applied(&services, &service).await?,
+    };
+    let (mut revision, replicas) = match &mut target {
+        Target::Earlier(request) => {
+            let revision = select(&services, &desired, request).await?;
+            request.to = Some(revision.number);
+            (revision.clone(), None)
+        }
+        Target::Current(replicas) => (desired.history()[0].clone(), *replicas),
+    };
     if let Some(creator) = revision.creator.filter(|node| *node != site.local.node) {
         let nodes = site.nodes();
         let Some(engine) = nodes.engine(creator).cloned() else {
@@ -43,16 +65,30 @@ pub(super) async fn begin(
                 format!("start {name}, or deploy that version from a host that has the files");
             return Err(Error::new(ErrorKind::Unavailable, message).with_hint(hint));
         };
-        let call = RollBack::with(service.to_string(), &request.clone().to(revision.number));
+        let call = RollBack::with(service.to_string(), &target);
         return Ok(spawn_operation(&site, |_| async move {
             engine.ask(call).await?.map_err(from_failure)
         }));
     }
     Ok(spawn_operation(&site, |events| async move {
-        let scope = Scope::Replicas(desired.numbers().count());
+        let scope = Scope::Replicas(
+            replicas.map_or_else(|| desired.numbers().count(), |count| count as usize),
+        );
         revision.node = services.site.local.node;
         let rollout = Rollout::of_stored(services, &desired, revision, scope, Some(events)).await?;
+        let spec = rollout
+            .template
+            .spec
+            .clone()
+            .zip(replicas)
+            .map(|(spec, count)| spec.replicas(count));
+        let valid = spec.map(ValidSpec::new).transpose()?;
         let mut applied = rollout.run(&turn).await?;
+        if let Some(valid) = &valid {
+            applied
+                .warnings
+                .extend(apply::warn_after_rollout(&rollout.services, valid).await);
+        }
         if rollout.template.has_hook && !applied.changes.is_empty() {
             applied.warnings.push(format!(
                 "the new containers of {service} lack the effects of its post_start hook"
@@ -65,10 +101,10 @@ pub(super) async fn begin(
 /// Handles [`RollBack`].
 pub(crate) async fn on_request(
     services: Arc<Services>,
-    RollBack { service, request }: RollBack,
+    RollBack { service, target }: RollBack,
 ) -> Result<Applied, Failure> {
     let service = ServiceId::from_name(&service);
-    let result = async { begin(services, service, &request).await?.finished().await };
+    let result = async { begin(services, service, target).await?.finished().await };
     result.await.map_err(|error| {
         let hint = error.hint().map(str::to_owned);
         (error.kind(), error.message_with_causes(), hint)

@@ -85,7 +85,7 @@ impl Rollout {
                 replica.request.settings.set_label(label::NET, name);
             }
             let plan = creation::preview(services, replica.request, &mut earlier).await?;
-            ports::check_planned(&services.site, &plan, &members).await?;
+            ports::check_planned(&services.site, &plan).await?;
             record_creation(&mut applied, &plan, &differences);
         }
         record_others(&mut applied, &differences);
@@ -123,7 +123,7 @@ impl Rollout {
     /// A caller that does not read its events must not delay the deploy.
     pub(super) fn report(&self, stage: ApplyStage, subject: &str, node: NodeAddr) {
         if let Some(events) = &self.events {
-            let event = ApplyEvent::new(stage, subject.to_owned(), node);
+            let event = ApplyEvent::now(stage, subject, node);
             let _ = events.try_send(Update::Event(event));
         }
     }
@@ -154,7 +154,7 @@ impl Rollout {
             if differences.has_changes() {
                 self.store_goal().await?;
             }
-            self.create_all(requests, &members, turn).await
+            self.create_all(requests, turn).await
         };
         let created = match prepare.await {
             Ok(created) => created,

@@ -5,20 +5,22 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use arpanet_core::deployment::{FileSpec, ServiceSpec};
+use arpanet_core::network::Confinement;
 use arpanet_core::runtime::{ContainerSpec, Mount, NetRequest, Probe, RestartPolicy};
 use arpanet_core::{Error, ErrorKind, Result, label};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::decisions::request::ContainerRequest;
-use crate::docker::{Binding, ContainerNameBuf, Endpoints, PENDING_SUFFIX, Settings, labels};
+use crate::docker::{Binding, ContainerNameBuf, Endpoints, Json, PENDING_SUFFIX, Settings, labels};
 use crate::files::uploads::Upload;
 use crate::model::{ServiceId, policy};
 use crate::services::revisions::Template;
 use crate::transport::Parameters;
 
 /// The labels that only arpanet2 and Compose write, by the starts of their names.
-const RESERVED_LABELS: [&str; 4] = [
+const RESERVED_LABELS: [&str; 5] = [
+    labels::TIMEOUT,
     labels::COMPOSE_PREFIX,
     label::PLACEMENT,
     label::REVISION,
@@ -35,6 +37,8 @@ pub(super) struct ValidSpec {
     name: String,
     /// The spec's files as a tar archive. Empty without files.
     archive: Vec<u8>,
+    /// The network of the router to which the service is open.
+    pub(super) router_network: Option<String>,
 }
 
 impl ValidSpec {
@@ -52,6 +56,7 @@ impl ValidSpec {
             name: name.to_owned(),
             archive,
             spec,
+            router_network: None,
         };
         let given = &valid.spec.container.labels;
         let is_reserved = |name: &&String| RESERVED_LABELS.iter().any(|own| name.starts_with(own));
@@ -181,6 +186,7 @@ impl ValidSpec {
             &aliases,
             revision,
         );
+        self.open_to_router(&mut settings);
         settings.set_label(labels::NUMBER, 0);
         settings.set_label(labels::ONE_OFF, "False");
         // With `always`, a stopped predecessor would return with its engine.
@@ -206,6 +212,43 @@ impl ValidSpec {
         settings
     }
 
+    /// Adds the network of its router. A replica has only one name there, which no spec of another project can have.
+    fn open_to_router(&self, settings: &mut Settings) {
+        let Some(network) = &self.router_network else {
+            return;
+        };
+        let name = format!(
+            "{}.{}.{}",
+            self.name,
+            self.project,
+            ServiceSpec::PROJECT_DOMAIN
+        );
+        let mut endpoints = settings.endpoints();
+        let endpoint =
+            (endpoints.entry(network.clone())).or_insert_with(|| self.endpoint(&[], true));
+        if let Some(aliases) = endpoint["Aliases"].as_array_mut() {
+            aliases.push(name.into());
+        }
+        settings.set_endpoints(endpoints);
+    }
+
+    /// Returns the settings of a container in one of its networks.
+    fn endpoint(&self, aliases: &[&str], is_inbound_only: bool) -> Value {
+        let egress = self.spec.untrusted.then(|| self.spec.egress.clone());
+        let (mut endpoint, confinement) = (
+            json!({"Aliases": aliases}),
+            Confinement {
+                egress,
+                is_inbound_only,
+            },
+        );
+        if confinement != Confinement::default() {
+            endpoint["DriverOpts"] =
+                json!({Confinement::DRIVER_OPTION: json!(confinement).to_string()});
+        }
+        endpoint
+    }
+
     /// Returns the settings of a command that runs once. It has nothing by which it could get traffic, or start again.
     pub(super) fn command(&self, command: &[String]) -> Settings {
         let mut all = self.serving_labels();
@@ -224,7 +267,7 @@ impl ValidSpec {
         aliases: &[&str],
         revision: &str,
     ) -> Settings {
-        let container = &self.spec.container;
+        let container = &self.spec.effective_container();
         let variables = container.env.0.iter();
         let variables = Vec::from_iter(variables.map(|(name, value)| format!("{name}={value}")));
         let stop_timeout = container
@@ -232,8 +275,7 @@ impl ValidSpec {
             .map(|time| time.as_millis().div_ceil(1000));
         // The engine doubles the limit for memory and swap together.
         let memory = container.memory_bytes.unwrap_or_default().min(u64::MAX / 4);
-        let json = json!({
-            "Image": self.image(),
+        let mut json = json!({ "Image": self.image(),
             "Cmd": Some(command).filter(|words| !words.is_empty()),
             "Env": variables,
             "User": container.user,
@@ -248,12 +290,19 @@ impl ValidSpec {
                 "DnsSearch": container.dns_search,
             },
         });
+        // Only the settings that a spec has get a field, so that the revisions of earlier releases stay the same.
+        for (name, value) in container.to_docker_options().entries() {
+            match value.as_object() {
+                Some(fields) => json[name].object_mut().extend(fields.clone()),
+                None => json[name] = value.clone(),
+            }
+        }
         let mut settings = Settings { json };
         let networks = self
             .named_networks()
             .into_iter()
             .chain(self.default_network());
-        let endpoints = networks.map(|name| (name, json!({"Aliases": aliases})));
+        let endpoints = networks.map(|name| (name, self.endpoint(aliases, false)));
         settings.set_endpoints(Endpoints::from_iter(endpoints));
         settings.set_label(labels::PROJECT, &self.project);
         settings.set_label(labels::SERVICE, &self.name);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use arpanet_core::application::ApplicationService;
+use arpanet_core::application::{ApplicationService, ServingState};
 use arpanet_core::deployment::{Deployment, Manager, Replica, VolumeStatus};
 use sha2::{Digest, Sha256};
 
@@ -25,7 +25,72 @@ pub(super) fn version(members: &[Member]) -> String {
 
 pub(super) fn get(inventories: &Inventories, service: &ServiceId) -> Option<Deployment> {
     let name = service.to_string();
-    (list(inventories).into_iter()).find(|deployment| deployment.name == name)
+    let found = (list(inventories).into_iter()).find(|deployment| deployment.name == name);
+    // A migration can precede the first deploy.
+    found.or_else(|| {
+        let mut absent = Deployment::absent(&name);
+        absent.commands = commands(inventories).remove(&name)?;
+        Some(absent)
+    })
+}
+
+/// Whether the service API has created a container for a command.
+pub(super) fn is_command(known: &ContainerSummary) -> bool {
+    known.labels().is_applied() && known.labels().is_one_off()
+}
+
+/// Whether a container is a replica or a command of a service.
+pub(super) fn belongs_to(known: &ContainerSummary, service: &ServiceId) -> bool {
+    known.is_in_unit(service)
+        || (is_command(known) && ServiceId::declared(known.labels()).as_ref() == Some(service))
+}
+
+/// Returns the running commands by the names of their services.
+fn commands(inventories: &Inventories) -> BTreeMap<String, Vec<Replica>> {
+    let (nodes, removals) = (inventories.site.nodes(), inventories.removals());
+    let mut all = BTreeMap::<String, Vec<Replica>>::new();
+    for node in nodes.iter() {
+        for known in node
+            .containers()
+            .filter(|known| is_command(known) && known.is_running)
+        {
+            if let Some(service) =
+                ServiceId::declared(known.labels()).filter(|_| !removals.covers(known))
+            {
+                let state = node
+                    .engine
+                    .as_ref()
+                    .map_or(ServingState::Lost, |_| ServingState::Running);
+                let command = Replica::new(
+                    known.name.to_string(),
+                    node.address,
+                    known.image.clone(),
+                    state,
+                    None,
+                );
+                all.entry(service.to_string()).or_default().push(command);
+            }
+        }
+    }
+    all.values_mut()
+        .for_each(|own| own.sort_by(|left, right| left.name.cmp(&right.name)));
+    all
+}
+
+/// Returns the projects that have a container, or should have one.
+pub(super) fn projects(inventories: &Inventories) -> BTreeSet<String> {
+    let (nodes, removals) = (inventories.site.nodes(), inventories.removals());
+    let containers = nodes.containers().filter(|known| !removals.covers(*known));
+    let mut all =
+        BTreeSet::from_iter(containers.map(|known| known.labels().get(labels::PROJECT).to_owned()));
+    for state in inventories
+        .all_desired()
+        .values()
+        .filter(|state| state.exists() || state.versions.pending.is_some())
+    {
+        all.extend(state.service().project().map(str::to_owned));
+    }
+    all
 }
 
 pub(super) fn list(inventories: &Inventories) -> Vec<Deployment> {
@@ -38,8 +103,10 @@ pub(super) fn list(inventories: &Inventories) -> Vec<Deployment> {
             images.insert((node.address, known.name.as_str()), known.image.as_str());
         }
     }
+    let mut commands = commands(inventories);
     let describe = |service: ApplicationService| {
         let mut deployment = Deployment::absent(&service.name);
+        deployment.commands = commands.remove(&service.name).unwrap_or_default();
         deployment.version = version(&members.remove(&service.name).unwrap_or_default());
         deployment.manager = if service.is_applied {
             Manager::Api

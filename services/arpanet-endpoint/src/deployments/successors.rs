@@ -84,9 +84,8 @@ impl Rollout {
             let message = format!(
                 "{replica} has the sidecar {sidecar}, which uses {data}, and cannot run beside its successor"
             );
-            return Err(Error::new(ErrorKind::Conflict, message).with_hint(
-                "stop the sidecar first, or deploy the earlier version with docker compose up",
-            ));
+            return Err(Error::new(ErrorKind::Conflict, message)
+                .with_hint("stop the sidecar first, or deploy the earlier version with Compose"));
         }
         let shown_image = Some(settings.image().to_owned()).filter(|name| *name != self.image_name);
         settings.set_image(&self.image_name);
@@ -108,7 +107,6 @@ impl Rollout {
     pub(super) async fn create_all(
         &self,
         replicas: Vec<NewReplica>,
-        members: &[Member],
         turn: &Lease,
     ) -> Result<Vec<Created>> {
         let site = &self.services.site;
@@ -126,7 +124,7 @@ impl Rollout {
             outcome = outcome.and(result.map(|new| created.push(new)));
         }
         if let Some(first) = created.first().filter(|_| outcome.is_ok()) {
-            outcome = ports::check_planned(site, &first.plan, members)
+            outcome = ports::check_planned(site, &first.plan)
                 .await
                 .map_err(Error::from);
         }

@@ -17,7 +17,7 @@ use crate::error::Result;
 use crate::transport::{Engine, Request, Selection};
 
 /// The start of the second tag. The id of the image follows.
-pub(super) const PREFIX: &str = "arpanet2-held:";
+pub(crate) const PREFIX: &str = "arpanet2-held:";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Holds the images until all results of this function are dropped. A failure is only logged, because the build works nevertheless.

@@ -228,6 +228,10 @@ impl ClusterTags {
         (self.by_node.get(&node)?.get(name)?.tagging.id == latest.id).then_some(latest)
     }
 
+    pub(crate) fn names_on(&self, node: NodeAddr) -> impl Iterator<Item = &String> {
+        self.by_node.get(&node).into_iter().flat_map(BTreeMap::keys)
+    }
+
     pub(crate) fn has_id(&self, id: &str) -> bool {
         let mut tags = self.by_node.values().flat_map(BTreeMap::values);
         tags.any(|tag| tag.tagging.id == id)
@@ -236,7 +240,7 @@ impl ClusterTags {
     /// Returns the tags of a node that were later set to another image id on another node. The two
     /// images can still have the same content.
     pub(crate) fn superseded(&self, node: NodeAddr) -> impl Iterator<Item = &String> {
-        let names = self.by_node.get(&node).into_iter().flat_map(BTreeMap::keys);
-        names.filter(move |name| self.current(node, name).is_none())
+        self.names_on(node)
+            .filter(move |name| self.current(node, name).is_none())
     }
 }

@@ -4,7 +4,7 @@
 //! therefore keeps the credentials in memory, and itself requests the pulls of other engines. No
 //! route returns the credentials.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
@@ -13,7 +13,7 @@ use hyper::header::HeaderValue;
 use itertools::Itertools;
 use parking_lot::Mutex;
 use serde_json::Value;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::copy::{Delivered, Delivery};
 use super::lookup::{ClusterImage, ImageCopy};
@@ -32,17 +32,20 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The authentication header of the latest accepted pull or push of each repository. The values are
 /// marked as sensitive, so `Debug` omits them.
 #[derive(Debug, Default)]
-pub(crate) struct Credentials(Mutex<BTreeMap<String, HeaderValue>>);
+pub(crate) struct Credentials(Mutex<BTreeMap<String, (HeaderValue, Option<Owner>)>>);
+
+/// The project of the service API that has sent credentials, and the time of that call.
+type Owner = (String, Instant);
 
 impl Credentials {
-    fn insert(&self, name: &str, mut header: HeaderValue) {
+    fn insert(&self, name: &str, mut header: HeaderValue, owner: Option<Owner>) {
         header.set_sensitive(true);
         let key = repository(&normalize(name)).to_owned();
-        self.0.lock().insert(key, header);
+        self.0.lock().insert(key, (header, owner));
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<HeaderValue> {
-        self.0.lock().get(repository(&normalize(name))).cloned()
+        Some(self.0.lock().get(repository(&normalize(name)))?.0.clone())
     }
 }
 
@@ -60,7 +63,7 @@ pub(crate) async fn forward(
     let header = request.headers.get(AUTH_HEADER).cloned();
     let response = proxy::forward(&catalog.site, engine, request).await?;
     if let Some(header) = header.filter(|_| is_kept && !name.is_empty()) {
-        credentials.insert(name, header);
+        credentials.insert(name, header, None);
     }
     Ok(response)
 }
@@ -91,20 +94,52 @@ impl ImageCatalog {
     /// Keeps the credentials of a client of the service API, for the nodes that must pull their own variant of an image.
     ///
     /// A call that needs no pull succeeds with wrong credentials, so they replace other ones only if the registry accepts them.
-    pub(crate) async fn keep_credentials(&self, name: &str, credentials: &RegistryCredentials) {
+    pub(crate) async fn keep_credentials(
+        &self,
+        name: &str,
+        credentials: &RegistryCredentials,
+        project: &str,
+    ) {
         let Ok(header) = HeaderValue::try_from(credentials.to_docker_header()) else {
             return;
         };
-        let (engine, stored) = (&self.site.local, self.credentials.get(name));
-        if stored.is_some_and(|stored| stored != header) {
-            let mut request = look_up_request(name);
-            request.headers.insert(AUTH_HEADER, header.clone());
-            let accepted = engine.within(REGISTRY_TIMEOUT, engine.json(request)).await;
-            if accepted.is_err() {
-                return;
-            }
+        if self
+            .credentials
+            .get(name)
+            .is_none_or(|stored| stored == header)
+            || self.ask_registry(name, Some(credentials)).await.is_ok()
+        {
+            self.credentials
+                .insert(name, header, Some((project.to_owned(), Instant::now())));
         }
-        self.credentials.insert(name, header);
+    }
+
+    /// Drops the credentials of all other projects than these, unless they are younger than `min_age`.
+    pub(crate) fn release_credentials(&self, projects: &BTreeSet<String>, min_age: Duration) {
+        let is_needed =
+            |(project, since): &Owner| projects.contains(project) || since.elapsed() < min_age;
+        self.credentials
+            .0
+            .lock()
+            .retain(|_, (_, owner)| owner.as_ref().is_none_or(is_needed));
+    }
+
+    /// Fails unless the registry of an image describes it for a client with exactly these credentials.
+    pub(crate) async fn ask_registry(
+        &self,
+        name: &str,
+        credentials: Option<&RegistryCredentials>,
+    ) -> Result<()> {
+        let (engine, mut request) = (&self.site.local, look_up_request(name));
+        if let Some(Ok(header)) =
+            credentials.map(|own| HeaderValue::try_from(own.to_docker_header()))
+        {
+            request.headers.insert(AUTH_HEADER, header);
+        }
+        engine
+            .within(REGISTRY_TIMEOUT, engine.json(request))
+            .await
+            .map(drop)
     }
 
     /// Sends a request to the engine of a node, with the credentials that this node has for an image.

@@ -223,6 +223,8 @@ async fn engine_info(inventories: &Inventories) -> Result<EngineInfo> {
         standby_losses: 0,
         is_hidden: false,
         lacks_userland_proxy: !site.host.has_userland_proxy(),
+        has_unlimited_logs: info["LoggingDriver"] == "json-file" && !site.host.limits_logs().await,
+        reserved_ports: site.cluster.overlay().reserved_ports(),
         forwards_ports: site.cluster.overlay().capabilities().published_ports,
         replaces_containers: site.cluster.overlay().capabilities().redirects,
         files: Some(site.config.state_dir.join(COPIES_DIRECTORY)),

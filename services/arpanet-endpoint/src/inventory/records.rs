@@ -289,6 +289,8 @@ mod tests {
                 files: None,
                 runtimes: BTreeSet::new(),
                 lacks_userland_proxy: false,
+                has_unlimited_logs: false,
+                reserved_ports: Default::default(),
                 published_capability: Some(crate::model::Capability::LATEST),
             }),
             volumes: by_key((0..volumes).map(volume), |volume| &volume.name),

@@ -190,7 +190,7 @@ pub async fn remove_keepers(engine_socket: &Path) -> arpanet_core::Result<()> {
     if !engine_socket.exists() {
         return Ok(());
     }
-    let route = Route::LocalEngine(Arc::new(LocalHost(engine_socket.to_owned())));
+    let route = Route::LocalEngine(Arc::new(LocalHost(engine_socket.to_owned(), None)));
     let closed = CancellationToken::new();
     let routes = [route.clone(), route];
     // Requests to a local engine do not use the address.

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::ingress::IngressInstance;
 use arpanet_core::ingress::{
     HomePorts, IngressStatus, PublicPort, accepting_addresses, port_owner,
 };
+use arpanet_core::replacement::Suffix;
 use arpanet_core::runtime::PublishedPort;
 use tokio::time::{Instant, sleep};
 
@@ -15,7 +17,8 @@ use super::start::Inspected;
 use crate::decisions::creation::Plan;
 use crate::docker::{Binding, Container, ContainerIdBuf, Settings, Status};
 use crate::error::{Error, Fault, Optional, Result};
-use crate::model::{AnyContainer, Member, Place};
+use crate::model::{AnyContainer, Place, ServiceId};
+use crate::transport::Node;
 use crate::transport::{Change, ClusterLock, LocalLock, Parameters, Site, Verb, peer_requests};
 
 /// Time in which a port becomes free after its container has stopped on another node.
@@ -35,6 +38,8 @@ struct Ports {
     name: String,
     /// The name by which the tables of ports know its service.
     owner: String,
+    /// Its service in Compose or the service API, whose versions share their ports.
+    unit: ServiceId,
     ingress: BTreeSet<PublicPort>,
     published: Option<HomePorts>,
     /// The fixed ports that its engine binds.
@@ -53,6 +58,7 @@ impl Ports {
         Self {
             name: name.to_owned(),
             owner: port_owner(name, service.as_deref(), &labels.to_map()),
+            unit: ServiceId::of(name, labels),
             ingress: config.ingress.iter().map(|port| port.public()).collect(),
             published: config.published,
             bound: bindings.iter().filter_map(Binding::public).collect(),
@@ -71,10 +77,27 @@ impl Ports {
         &(&self.at_home() | &self.ingress) | &self.bound
     }
 
+    /// Whether a port belongs to its service. An earlier version can have the port under another name.
+    fn owns(&self, site: &Site, entry: &IngressStatus) -> bool {
+        let nodes = site.nodes();
+        let is_version = |instance: &IngressInstance| {
+            let mut containers = nodes
+                .get(instance.node)
+                .into_iter()
+                .flat_map(Node::containers);
+            containers.any(|known| {
+                known.replica() == Suffix::split(instance.container.as_str()).0
+                    && known.is_in_unit(&self.unit)
+                    && known.is_placed()
+            })
+        };
+        entry.service.eq_ignore_ascii_case(&self.owner) || entry.instances.iter().any(is_version)
+    }
+
     /// Whether other containers of its service have all these ports, and share them.
     fn are_held(&self, site: &Site, home: NodeAddr) -> bool {
         let mut held = [site.cluster.ingress(), site.cluster.published_ports()].concat();
-        held.retain(|entry| entry.service.eq_ignore_ascii_case(&self.owner));
+        held.retain(|entry| self.owns(site, entry));
         let is_held = |port: &PublicPort, home| {
             held.iter()
                 .any(|entry| entry.port == *port && entry.home == home)
@@ -196,22 +219,16 @@ async fn find_holder<'a>(
         None => has_ingress(local) || ports.ingress.contains(&entry.port),
     };
     let mut applying = entries.iter().filter(applies);
-    Ok(applying.find(|entry| !entry.service.eq_ignore_ascii_case(&ports.owner)))
+    Ok(applying.find(|entry| !ports.owns(site, entry)))
 }
 
-/// Fails if another service has a port of a planned container, so that no predecessor stops in vain. `members` are those of its service.
-pub(crate) async fn check_planned(site: &Site, plan: &Plan, members: &[Member]) -> Result<()> {
+/// Fails if another service has a port of a planned container, so that no predecessor stops in vain.
+pub(crate) async fn check_planned(site: &Site, plan: &Plan) -> Result<()> {
     let ports = Ports::new(plan.replica(), &plan.settings);
     let home = plan.placed.port_home.unwrap_or(plan.placed.node);
-    let is_own = |entry: &IngressStatus| {
-        let mut names = entry.instances.iter().map(|own| own.container.as_str());
-        names.any(|name| members.iter().any(|member| member.name == name))
-    };
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     while !ports.all().is_empty() {
-        let mut entries = entries(site, &ports).await;
-        // The earlier version can have the port under another name.
-        entries.retain(|entry| !is_own(entry));
+        let entries = entries(site, &ports).await;
         match find_holder(site, &ports, &entries, home).await? {
             None => break,
             Some(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::builder::{Blueprint, Purpose};
 use super::recipe::{Arrival, Recipe};
 use super::{Services, homes};
+use crate::docker::mounts::is_agent_socket;
 use crate::docker::{
     Container, ContainerId, ContainerIdBuf, ContainerKeyBuf, ContainerName, Settings, is_anonymous,
     is_docker_socket, labels,
@@ -250,6 +251,7 @@ fn replace_mounts(
         let new =
             match is_docker_socket(&mount.source) && original.sources.contains_key(&mount.target) {
                 true => site.config.socket.clone(),
+                false if is_agent_socket(&mount.source) => site.config.agent_socket(),
                 false => files?.copy_of(&mount.source, mounted, &copies::directory(site))?,
             };
         Some(new.to_string_lossy().into_owned())

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::cluster::CallStream;
@@ -46,6 +47,11 @@ pub trait EngineHost: std::fmt::Debug + Send + Sync {
         true
     }
 
+    /// Whether the engine limits the size of the logs of containers by default. The default is false.
+    fn limits_logs(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { false })
+    }
+
     /// Returns the TCP sockets in the network namespace of a process, in the format of `/proc/net/tcp`. `None` if they are unknown.
     fn tcp_sockets(&self, process: u32) -> BoxFuture<'_, Option<String>> {
         let _ = process;
@@ -53,9 +59,15 @@ pub trait EngineHost: std::fmt::Debug + Send + Sync {
     }
 }
 
+/// Reads the settings of an engine; see [`EngineHost::limits_logs`].
+pub(crate) type LogLimitCheck = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+
 /// This host, with the socket of its engine.
-#[derive(Debug)]
-pub(crate) struct LocalHost(pub(crate) PathBuf);
+#[derive(derive_more::Debug)]
+pub(crate) struct LocalHost(
+    pub(crate) PathBuf,
+    #[debug(skip)] pub(crate) Option<LogLimitCheck>,
+);
 
 impl LocalHost {
     async fn open(&self) -> io::Result<UnixStream> {
@@ -71,6 +83,12 @@ impl LocalHost {
 }
 
 impl EngineHost for LocalHost {
+    fn limits_logs(&self) -> BoxFuture<'_, bool> {
+        self.1
+            .as_ref()
+            .map_or_else(|| Box::pin(async { false }) as _, |check| check())
+    }
+
     fn connect(&self) -> BoxFuture<'_, io::Result<Box<dyn CallStream>>> {
         Box::pin(async { Ok(Box::new(self.open().await?) as Box<dyn CallStream>) })
     }

@@ -2,6 +2,8 @@
 
 use std::time::SystemTime;
 
+use arpanet_core::NodeAddr;
+use arpanet_core::deployment::LogLine;
 use arpanet_core::runtime::{LogOptions, OutputStream};
 use bytes::{Buf, BytesMut};
 use http_body_util::BodyExt;
@@ -20,6 +22,14 @@ pub(crate) struct LogEntry {
     /// When the engine has received it, by the clock of its host.
     pub(crate) time: Option<SystemTime>,
     pub(crate) text: String,
+}
+
+impl LogEntry {
+    pub(crate) fn into_line(self, replica: &str, node: NodeAddr) -> LogLine {
+        let mut line = LogLine::new(replica.to_owned(), node, self.stream, self.text);
+        line.time = self.time;
+        line
+    }
 }
 
 #[derive(Debug)]

@@ -2,12 +2,13 @@
 //!
 //! HTTP ends here. The layers that decide and reconcile call the typed methods of an [`Engine`], and send [typed requests](peer).
 
+pub(crate) mod attach;
 mod calls;
 mod engine;
 pub(crate) mod history;
 mod host;
 mod locks;
-mod logs;
+pub(crate) mod logs;
 mod nodes;
 mod operations;
 pub(crate) mod peer;
@@ -29,7 +30,7 @@ pub(crate) mod traffic;
 pub(crate) use self::calls::{IsCallOpen, OpenCall, RECONNECTION_TIME};
 pub(crate) use self::engine::{Engine, PEER_PREFIX};
 pub use self::host::EngineHost;
-pub(crate) use self::host::LocalHost;
+pub(crate) use self::host::{LocalHost, LogLimitCheck};
 pub(crate) use self::locks::{ClusterLock, Hold, Lease, LocalLock, Lock, Tenure};
 pub(crate) use self::nodes::{Node, Nodes};
 pub(crate) use self::operations::{CALL_TIMEOUT, RemovalOptions, Selection, Verb};

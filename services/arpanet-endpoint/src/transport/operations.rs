@@ -193,6 +193,10 @@ impl Engine {
         self.json(action(container, Verb::Stop)).await.map(drop)
     }
 
+    pub(crate) async fn kill(&self, container: &str) -> Result<()> {
+        self.apply(action(container, "kill")).await
+    }
+
     pub(crate) async fn rename(&self, container: &str, name: &ContainerName) -> Result<()> {
         let request = action(container, "rename").param("name", name);
         self.apply(request).await

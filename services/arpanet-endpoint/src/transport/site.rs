@@ -37,6 +37,13 @@ pub struct EndpointConfig {
 }
 
 impl EndpointConfig {
+    /// Returns the socket of the agent's API that containers get in place of `/run/arpanet2/agent.sock`. The caller must serve it.
+    #[must_use]
+    pub fn agent_socket(&self) -> PathBuf {
+        self.socket
+            .with_file_name(crate::docker::mounts::AGENT_SOCKET)
+    }
+
     /// Creates a configuration from absolute paths.
     #[must_use]
     pub fn new(

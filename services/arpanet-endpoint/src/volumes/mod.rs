@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod content;
 pub(crate) mod disk;
+pub(crate) mod image_upload;
 pub(crate) mod location;
 mod pipe;
 pub(crate) mod removal;

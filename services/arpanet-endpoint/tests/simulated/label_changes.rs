@@ -5,7 +5,9 @@ use crate::cluster::{SimulatedCluster, wait};
 use crate::files::in_project;
 
 /// The labels of `docs/reference/labels.md` that need no other one, each with two values.
-const LABELS: [(&str, &str, &str); 22] = [
+const LABELS: [(&str, &str, &str); 24] = [
+    ("ip", "10.2.0.9/24", "10.2.0.10/24"),
+    ("plugin", "241", "242"),
     ("net", "10.2.0.0/24", "10.3.0.0/24"),
     ("service", "front", "back"),
     ("port", "80", "81"),
@@ -112,4 +114,36 @@ async fn settings_that_compose_does_not_send_get_a_warning() {
             .await
             .contains("Compose ignores")
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_port_stays_open_while_its_service_gets_another_name_or_network() {
+    for (name, value) in [("arpanet.service", "front"), ("arpanet.net", "10.2.0.0/24")] {
+        let cluster = SimulatedCluster::with_images().await;
+        let mut plain = Service::stateless("web", 1)
+            .publish("8080")
+            .label("arpanet.net", "10.3.0.0/24");
+        plain.body["Image"] = "healthy".into();
+        let docker = cluster.docker(0);
+        docker.up(std::slice::from_ref(&plain)).await.unwrap();
+        let watch_port = async {
+            loop {
+                let ports = cluster.node(0).published_ports();
+                assert!(
+                    ports
+                        .iter()
+                        .any(|port| !port.instances.is_empty() && port.problems.is_empty()),
+                    "{name}: {ports:?}"
+                );
+                tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+            }
+        };
+        let changed = [plain.label(name, value)];
+        tokio::select! { result = docker.up(&changed) => result.unwrap(), () = watch_port => {} }
+        assert!(
+            !docker.warnings().contains("stops before"),
+            "{}",
+            docker.warnings()
+        );
+    }
 }

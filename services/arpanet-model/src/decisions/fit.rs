@@ -21,6 +21,7 @@ use crate::model::{
 
 /// The memory that a new container is assumed to use, until its node has reported the real value.
 pub(super) const ASSUMED_MEMORY_BYTES: u64 = 128 << 20;
+const DOCKER_28: ApiVersion = ApiVersion(1, 48);
 
 /// The way in which a node would get a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -111,6 +112,9 @@ pub struct Demands {
     /// Whether it has the variable `WEAVE_CIDR`, which must have no effect.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     has_plain_weave_cidr: bool,
+    /// See [`Settings::is_confined`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_confined: bool,
     /// The version of Docker's API without which an engine would ignore one of its settings.
     min_version: Option<ApiVersion>,
     /// The version in which a client requests it.
@@ -144,6 +148,7 @@ impl Demands {
             socket: access.map(|own| own.to_string()).unwrap_or_default(),
             has_plain_weave_cidr: settings.labels().has_revision()
                 && settings.weave_cidr().is_some(),
+            is_confined: settings.is_confined(),
             min_version: settings.min_version(),
             ..Self::default()
         }
@@ -170,12 +175,18 @@ impl Demands {
 ///
 /// The sender of a recipe repeats this filter, because the planner of an earlier release lacks it.
 pub fn lacks_restriction(info: &EngineInfo, demands: &Demands) -> Option<String> {
+    // An earlier engine creates the network namespace of a container after its last request to the driver.
+    if demands.is_confined && (info.is_podman || info.api.max < DOCKER_28) {
+        return Some("lacks Docker 28, which untrusted and opened services need".to_owned());
+    }
     let socket = &demands.socket;
     let cause = if !socket.is_empty() && !info.restricted_sockets.contains_key(socket) {
         format!("without {}={socket}", label::SOCKET)
     } else if demands.has_plain_weave_cidr && info.capability() < Capability::PLAIN_VARIABLES {
         let variable = label::WEAVE_CIDR;
         format!("in which the variable {variable} grants an address")
+    } else if demands.is_confined && info.capability() < Capability::CONFINEMENT {
+        "which cannot confine containers".to_owned()
     } else {
         return None;
     };

@@ -14,8 +14,8 @@ use crate::error::{Error, Result};
 
 use crate::model::{
     AnyContainer, Capability, ContainerSummary, DISPOSABLE_HINT, Data, DataKind, Defect,
-    Dependencies, Generation, Order, OriginalRequest, Place, ServiceId, Workload, data_of, policy,
-    routing_version,
+    Dependencies, EngineInfo, Generation, Order, OriginalRequest, Place, ServiceId, Workload,
+    data_of, policy, routing_version,
 };
 
 /// Everything of a container that its successor could collide with.
@@ -283,8 +283,10 @@ fn fixed_ports(labels: Labels<'_>) -> BTreeSet<PublicPort> {
         .collect()
 }
 
-/// Returns why a container cannot share a port with its predecessor. Nodes allow that only within one service and one network.
+/// Returns why a container cannot share a port with its predecessor. Version 0.1.4 allows that only within one `arpanet.service` and one network.
 fn port_conflict(survey: &Survey) -> Option<String> {
+    let is_earlier = |info: &EngineInfo| info.capability() < Capability::CONFINEMENT;
+    let outdated = survey.nodes.iter().find(|node| node.is(is_earlier))?;
     let (request, (_, old)) = (&survey.request, survey.live_predecessor()?);
     let port = *(&fixed_ports(old.labels()) & &request.ports.fixed()).first()?;
     let (earlier, networks) = (old.settings().networks(), &request.dependencies.networks);
@@ -299,7 +301,8 @@ fn port_conflict(survey: &Survey) -> Option<String> {
         return None;
     };
     Some(format!(
-        "the two cannot share the port {port} after a change of {change}"
+        "{} has an earlier version of arpanet2, in which the two cannot share the port {port} after a change of {change}",
+        outdated.name
     ))
 }
 

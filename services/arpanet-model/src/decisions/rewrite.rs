@@ -12,7 +12,12 @@ use crate::model::{
     policy,
 };
 
+use crate::docker::mounts::{AGENT_SOCKET, is_agent_socket};
+use crate::model::Capability;
+
 const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+/// The limit for the log of a container of the service API, if its engine has none.
+const LOG_BYTES: u64 = 30 << 20;
 
 /// The decisions of a plan that change the request.
 #[derive(Debug)]
@@ -55,6 +60,15 @@ impl Rewrite<'_> {
         }
         stamp.apply(&mut settings, |name| image.has_label(name));
         self.override_labels_of_image(&mut settings);
+        if settings.labels().is_applied()
+            && self
+                .survey
+                .nodes
+                .info(self.target)
+                .is_some_and(|info| info.has_unlimited_logs)
+        {
+            settings.limit_log(LOG_BYTES);
+        }
         if self.is_hook_beside_replicas() {
             settings.remove_aliases();
         }
@@ -99,7 +113,7 @@ impl Rewrite<'_> {
         own.is_set(labels::HOOK) && self.survey.nodes.containers().any(is_replica)
     }
 
-    /// Gives the container its copies of files, and the endpoint of its node in place of a Docker socket. Returns the requested sources.
+    /// Gives the container its copies of files, and the sockets of its node in place of those of Docker and of an agent. Returns the requested sources.
     fn replace_sources(&self, settings: &mut Settings) -> BTreeMap<String, String> {
         let (info, own_socket) = (self.survey.nodes.info(self.target), &self.survey.socket);
         let mut sockets = vec![own_socket.as_path()];
@@ -111,6 +125,10 @@ impl Rewrite<'_> {
         settings.replace_sources(|mount| {
             let new = match sockets.contains(&Path::new(&mount.source)) {
                 true => info.map_or(own_socket, |info| &info.socket).clone(),
+                false if is_agent_socket(&mount.source) => info
+                    .filter(|info| info.capability() >= Capability::CONFINEMENT)?
+                    .socket
+                    .with_file_name(AGENT_SOCKET),
                 false => (self.files?).copy_of(&mount.source, &originals, info?.files.as_ref()?)?,
             };
             Some(new.to_string_lossy().into_owned())

@@ -52,6 +52,8 @@ pub const TRANSFER: &str = "arpanet.placement.transfer";
 
 /// The settings of a container of `arpanet2 run`, as JSON.
 pub const SPEC: &str = "arpanet.spec";
+/// The seconds after which a command of the service API is stopped.
+pub const TIMEOUT: &str = "arpanet.timeout";
 
 pub const COMPOSE_PREFIX: &str = "com.docker.compose.";
 pub const PROJECT: &str = "com.docker.compose.project";

@@ -26,10 +26,22 @@ pub fn is_docker_socket(path: &str) -> bool {
     Path::new(path).ends_with("docker.sock")
 }
 
+/// The file name of the socket of an agent's API.
+pub const AGENT_SOCKET: &str = "agent.sock";
+
+/// Whether a path is the socket of an agent's API: that for its host, or that for containers.
+pub fn is_agent_socket(path: &str) -> bool {
+    ["arpanet2", "arpanet2/containers"]
+        .iter()
+        .any(|directory| Path::new(path).ends_with(Path::new(directory).join(AGENT_SOCKET)))
+}
+
 /// Whether a bind mount of this path works on any node.
 pub fn is_on_every_host(path: &str) -> bool {
     let is_below = |parent: &&str| Path::new(path).starts_with(parent);
-    is_docker_socket(path) || (ON_EVERY_HOST.iter().any(is_below) && !path.contains(".."))
+    is_docker_socket(path)
+        || is_agent_socket(path)
+        || (ON_EVERY_HOST.iter().any(is_below) && !path.contains(".."))
 }
 
 /// Whether an engine has generated the name of a volume.

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use arpanet_core::network::Confinement;
+use arpanet_core::runtime::docker_log_config;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -239,6 +241,19 @@ impl Settings {
     pub fn has_fixed_endpoint_address(&self) -> bool {
         let mut configs = self.endpoint_values("IPAMConfig");
         configs.any(|config| config.field("IPv4Address").has_value())
+    }
+
+    /// Whether the network driver must limit its connections.
+    pub fn is_confined(&self) -> bool {
+        (self.endpoint_values("DriverOpts"))
+            .any(|options| options.field(Confinement::DRIVER_OPTION).has_value())
+    }
+
+    /// Limits its log, unless it has settings for that.
+    pub fn limit_log(&mut self, bytes: u64) {
+        if !self.host("LogConfig").has_value() {
+            *self.host_mut("LogConfig") = docker_log_config(bytes);
+        }
     }
 
     pub fn uses_host_namespace(&self) -> bool {

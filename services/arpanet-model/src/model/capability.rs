@@ -18,5 +18,7 @@ impl Capability {
     pub const PLAIN_VARIABLES: Self = Self(4);
     /// Version 0.1.5 also stores the desired state of each service.
     pub const DESIRED_STATE: Self = Self(5);
-    pub const LATEST: Self = Self::DESIRED_STATE;
+    /// Version 0.1.5 also confines containers, and serves the API of its agent to containers.
+    pub const CONFINEMENT: Self = Self(6);
+    pub const LATEST: Self = Self::CONFINEMENT;
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::application::{EngineFault, StuckRemoval};
+use arpanet_core::ingress::PublicPort;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -116,6 +117,12 @@ pub struct EngineInfo {
     /// Whether the engine has `userland-proxy: false`. Containers then cannot reach the ports that it binds for other ones.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lacks_userland_proxy: bool,
+    /// Whether its engine keeps the log of a container without a limit of size, unless the container has one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unlimited_logs: bool,
+    /// The ports that its host never forwards for ingress.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub reserved_ports: BTreeSet<PublicPort>,
     /// Whether the node's overlay redirects the addresses of a container to its successor.
     #[serde(default, skip_serializing_if = "is_default")]
     pub replaces_containers: bool,

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::state::{HostHandle, WorldState};
 use super::underlay_state::HostIndex;
 use arpanet_core::admission::Membership;
-use arpanet_core::ingress::IngressPlan;
+use arpanet_core::ingress::{IngressPlan, PublicPort};
 use arpanet_core::overlay::{
     AddressLoss, Announcement, AttachAddr, Attachment, NetNamespace, Overlay, OverlayCapabilities,
     PeerSpec, PeerState, PeerStatus,
@@ -329,6 +329,10 @@ impl Overlay for MemoryOverlay {
             process.flat_ips = addrs;
             changed
         })
+    }
+
+    fn reserved_ports(&self) -> BTreeSet<PublicPort> {
+        [PublicPort::tcp(22)].into()
     }
 
     async fn set_ingress(&self, plan: &IngressPlan) -> Result<()> {

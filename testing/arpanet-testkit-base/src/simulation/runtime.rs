@@ -55,7 +55,8 @@ impl MemoryRuntime {
             capabilities: RuntimeCapabilities::all()
                 .with_mounts()
                 .with_ports()
-                .with_limits(),
+                .with_limits()
+                .with_engine_options(),
         }
     }
 

@@ -1,11 +1,13 @@
 //! Hosts with a node, an endpoint and a fake engine. Their numbers start at 0.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::admission::{Password, Seed};
 use arpanet_core::discovery::Health;
+use arpanet_core::network::{Confinement, EgressFilter};
 use arpanet_core::roster::Role;
 use arpanet_core::{Cluster, NodeAddr};
 use arpanet_endpoint::{Access, Endpoint, EndpointConfig, EndpointOptions};
@@ -14,6 +16,8 @@ use parking_lot::Mutex;
 use super::host::FakeHost;
 use super::{FakeEngine, Host};
 use crate::simulation::World;
+
+use super::routes::texts;
 
 /// A running cluster.
 #[derive(Debug)]
@@ -176,6 +180,53 @@ impl EngineCluster {
         self.hosts[host].attach(&self.world, node);
         self.start_endpoint(host).await;
         self.settle().await;
+    }
+
+    /// See [`SimulatedCluster::can_connect`](crate::simulation::SimulatedCluster::can_connect).
+    #[must_use]
+    #[track_caller]
+    pub fn can_connect(&self, container: &str, destination: &str) -> bool {
+        let hosts = self
+            .hosts
+            .iter()
+            .filter_map(|host| Some((host.node.as_ref()?, host.containers())));
+        let all =
+            hosts.flat_map(|(node, containers)| containers.into_iter().map(move |own| (node, own)));
+        let running = Vec::from_iter(all.filter(|(_, own)| own.is_running()));
+        let (node, client) = running
+            .iter()
+            .find(|(_, own)| own.name == container)
+            .expect("the container runs");
+        let (target, port) = destination
+            .rsplit_once(':')
+            .expect("the destination has a port");
+        let (mut endpoints, mut addresses) =
+            (Vec::new(), Vec::from_iter(target.parse::<Ipv4Addr>()));
+        for (name, endpoint) in client.endpoints() {
+            let subnet = node
+                .engine_network(&name)
+                .expect("it is a network of the cluster")
+                .net
+                .cidr();
+            let ip = subnet.hosts().nth(1).unwrap();
+            let option = endpoint["DriverOpts"][Confinement::DRIVER_OPTION].as_str();
+            let confinement = option.map(|json| serde_json::from_str(json).unwrap());
+            endpoints.push((
+                format!("{ip}/{}", subnet.prefix_len()).parse().unwrap(),
+                confinement.unwrap_or_default(),
+            ));
+            let has_name = |(_, other): &(_, super::Container)| {
+                other.endpoints().get(&name).is_some_and(|own| {
+                    other.name == target
+                        || texts(&own["Aliases"]).iter().any(|alias| alias == target)
+                })
+            };
+            addresses.extend(running.iter().any(has_name).then_some(ip));
+        }
+        let filter = EgressFilter::new(&endpoints, &Vec::from_iter(node.host_addresses()));
+        addresses
+            .into_iter()
+            .any(|ip| filter.allows(SocketAddrV4::new(ip, port.parse().unwrap())))
     }
 
     /// Returns the host of each container that the DNS server of a host returns for a name.

@@ -77,7 +77,7 @@ impl Container {
     }
 
     /// Returns its networks with its aliases, by their names.
-    pub(super) fn endpoints(&self) -> Map<String, Value> {
+    pub(crate) fn endpoints(&self) -> Map<String, Value> {
         let mode = self.body["HostConfig"]["NetworkMode"].as_str();
         let requested = &self.body["NetworkingConfig"]["EndpointsConfig"];
         let names = texts(requested)
@@ -85,7 +85,10 @@ impl Container {
             .chain([mode.unwrap_or("bridge").to_owned()])
             .filter(|_| self.network_owner().is_none());
         let describe = |name: String| {
-            let endpoint = json!({"NetworkID": "", "Aliases": requested[&name]["Aliases"]});
+            let mut endpoint = json!({"NetworkID": "", "Aliases": requested[&name]["Aliases"]});
+            if let Some(options) = requested[&name].get("DriverOpts") {
+                endpoint["DriverOpts"] = options.clone();
+            }
             (name, endpoint)
         };
         names.map(describe).collect()
@@ -176,6 +179,8 @@ impl EngineState {
         let (id, is_running) = (&container.id.clone(), container.is_running());
         match action {
             "json" => return Ok((200, container.inspected())),
+            "stats" => return Ok((200, super::programs::usage())),
+            "resize" => {}
             "start" if is_running => return Ok((304, Value::Null)),
             "stop" if !is_running => {
                 self.containers.get_mut(id).unwrap().is_expected = false;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use arpanet_core::deployment::ImageArchive;
 use serde_json::{Value, json};
 
 use super::routes::{Request, text};
@@ -33,6 +34,29 @@ fn describe(id: String, name: Option<&str>) -> (String, Value) {
     (id, image)
 }
 
+/// Describes an image with a `HEALTHCHECK` and a layer of its own.
+fn with_check(id: &str, name: Option<&str>) -> Value {
+    let (_, mut image) = describe(id.to_owned(), name);
+    image["Config"] = json!({"Healthcheck": {"Test": ["CMD", "sh", "-c", "ready"]}});
+    image["RootFS"]["Layers"][0] = id.into();
+    image
+}
+
+/// Returns an archive for [`upload_image`](arpanet_core::Deployments::upload_image) in the simulation. Each version is another healthy image.
+#[must_use]
+pub fn image_archive(version: u8) -> ImageArchive {
+    let manifest =
+        json!([{"Config": format!("blobs/sha256/e{version:063x}"), "Layers": []}]).to_string();
+    let (mut builder, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
+    header.set_size(manifest.len() as u64);
+    builder
+        .append_data(&mut header, "manifest.json", manifest.as_bytes())
+        .unwrap();
+    Box::pin(futures_util::stream::iter([builder
+        .into_inner()
+        .map(Into::into)]))
+}
+
 pub(super) fn built_in() -> BTreeMap<String, Value> {
     let names = [IMAGE, IMAGE_WITH_VOLUME].into_iter().enumerate();
     let images = names.map(|(number, name)| describe(format!("sha256:{number:064x}"), Some(name)));
@@ -53,6 +77,7 @@ impl EngineState {
                 let name = name.join("/");
                 Ok((200, self.image(&name).ok_or_else(|| missing(&name))?))
             }
+            ("POST", ["load"]) => self.load_image(&request.bytes),
             ("POST", ["create"]) if let Some(name) = request.query.get("fromImage") => {
                 Err(missing(name))
             }
@@ -73,7 +98,8 @@ impl EngineState {
                 }
                 Ok((200, json!({"ImagesDeleted": null, "SpaceReclaimed": 0})))
             }
-            ("DELETE", [name]) => {
+            ("DELETE", name) => {
+                let name = &&*name.join("/");
                 let image = self.image(name).ok_or_else(|| missing(name))?;
                 let has_other_tags = image["RepoTags"]
                     .as_array()
@@ -96,12 +122,30 @@ impl EngineState {
         }
     }
 
+    /// Adds the image of an archive as a healthy one. The name of its configuration is its id.
+    pub(super) fn load_image(&mut self, archive: &[u8]) -> Outcome {
+        let mut archive = tar::Archive::new(archive);
+        let mut entries = archive.entries().unwrap().map_while(Result::ok);
+        let manifest = entries.find(|entry| *entry.path_bytes() == *b"manifest.json");
+        let manifest: Value =
+            serde_json::from_reader(manifest.ok_or((500, "unexpected EOF".to_owned()))?).unwrap();
+        let digest = text(&manifest[0]["Config"])
+            .trim_start_matches("blobs/sha256/")
+            .trim_end_matches(".json");
+        let id = format!("sha256:{digest}");
+        self.images
+            .entry(id.clone())
+            .or_insert_with(|| with_check(&id, None));
+        self.behaviours.insert(id.clone(), TestImage::Healthy);
+        self.tag_image(&id, text(&manifest[0]["RepoTags"][0]));
+        Ok((200, json!({"stream": "Loaded image"})))
+    }
+
     /// Adds images with a `HEALTHCHECK`, before the first request. The same list gives all engines the same ids.
     pub fn declare_images(&mut self, images: &[(&str, TestImage)]) {
         for (number, (name, behaviour)) in images.iter().enumerate() {
-            let (id, mut image) = describe(format!("sha256:d{number:063x}"), Some(name));
-            image["Config"] = json!({"Healthcheck": {"Test": ["CMD", "sh", "-c", "ready"]}});
-            image["RootFS"]["Layers"][0] = id.as_str().into();
+            let id = format!("sha256:d{number:063x}");
+            let image = with_check(&id, Some(name));
             self.images
                 .retain(|_, other| other["RepoTags"] != image["RepoTags"]);
             self.images.insert(id.clone(), image);

@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used, reason = "an error fails the test")]
 
 mod ailments;
+mod attach;
 mod client;
 mod cluster;
 mod containers;
@@ -22,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use hyper::server::conn::http1;
@@ -40,6 +41,7 @@ pub use self::cluster::EngineCluster;
 pub use self::containers::Container;
 pub use self::files::File;
 pub use self::host::{Host, PROGRAM_PORT};
+pub use self::images::image_archive;
 pub use self::transcript::transcript;
 use crate::simulation::TestImage;
 
@@ -61,7 +63,7 @@ type Observer = Box<dyn FnMut(&BTreeMap<String, Container>) + Send>;
 /// An engine and the disk of its host. Clones share them.
 #[derive(Clone, derive_more::Debug)]
 #[debug("FakeEngine")]
-pub struct FakeEngine(Arc<Mutex<EngineState>>);
+pub struct FakeEngine(pub(crate) Arc<Mutex<EngineState>>);
 
 /// The state of a [`FakeEngine`].
 #[derive(derive_more::Debug)]
@@ -93,7 +95,7 @@ pub struct EngineState {
     pub busy_volume: Option<String>,
     /// The time that each creation of a container takes, as if its image had to be copied first.
     pub creation_delay: Duration,
-    /// The `X-Registry-Auth` with which the registry describes any image. It serves no pulls.
+    /// The `X-Registry-Auth` with which the registry describes any image. With `None`, it needs none. It serves no pulls.
     pub registry_credentials: Option<String>,
     /// The method and the path of each request so far, without the version.
     pub requests: Vec<String>,
@@ -101,6 +103,8 @@ pub struct EngineState {
     pub response_bytes: usize,
     /// The ids of the commands in containers.
     execs: BTreeSet<String>,
+    /// The engines that also get each image that this one loads, because none can copy it.
+    pub(crate) siblings: Vec<Weak<Mutex<EngineState>>>,
     ailment: watch::Sender<Option<Ailment>>,
     /// The number of changes until a response is delayed, and the receiver of the value that delays it.
     pause: Option<(usize, oneshot::Sender<oneshot::Sender<()>>)>,
@@ -142,6 +146,7 @@ impl FakeEngine {
             response_bytes: 0,
             creation_delay: Duration::ZERO,
             execs: BTreeSet::new(),
+            siblings: Vec::new(),
             ailment: watch::Sender::default(),
             pause: None,
             version,
@@ -175,7 +180,9 @@ impl FakeEngine {
             let engine = engine.clone();
             async move { Ok::<_, Infallible>(routes::respond(&engine, request).await) }
         });
-        let connection = http1::Builder::new().serve_connection(TokioIo::new(far), service);
+        let connection = http1::Builder::new()
+            .serve_connection(TokioIo::new(far), service)
+            .with_upgrades();
         tokio::spawn(power.run_until_cancelled_owned(connection));
         Ok(near)
     }

@@ -6,13 +6,13 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt, stream};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::routes::{Request, text, texts};
 use super::{Container, File};
 use crate::simulation::TestImage;
 
-const STDOUT: u8 = 1;
+pub(super) const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 
 #[derive(Debug, Clone)]
@@ -22,8 +22,29 @@ pub(super) struct LogLine {
     text: String,
 }
 
+impl LogLine {
+    /// Without a terminal, a line has a header with its stream and its length.
+    pub(super) fn frame(&self, prefix: &str, has_terminal: bool) -> Bytes {
+        let payload = format!("{prefix}{}\n", self.text);
+        let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
+        let header = [[self.stream, 0, 0, 0], length].concat();
+        [
+            if has_terminal { &[] } else { &header[..] },
+            payload.as_bytes(),
+        ]
+        .concat()
+        .into()
+    }
+}
+
+/// Returns the statistics of any container: a tenth of one processor, and 32 MiB.
+pub(super) fn usage() -> Value {
+    let sample = |time: u64| json!({"cpu_usage": {"total_usage": time}, "system_cpu_usage": 20 * time, "online_cpus": 2});
+    json!({"precpu_stats": sample(1), "cpu_stats": sample(2), "memory_stats": {"usage": 40 << 20, "stats": {"inactive_file": 8 << 20}}})
+}
+
 impl Container {
-    fn write(&mut self, stream: u8, text: impl Into<String>) {
+    pub(super) fn write(&mut self, stream: u8, text: impl Into<String>) {
         let (time, text) = (SystemTime::now(), text.into());
         self.log.push(LogLine { time, stream, text });
     }
@@ -44,7 +65,16 @@ impl Container {
             return Some(1);
         }
         let script = texts(&self.body["Cmd"]).pop().unwrap_or_default();
-        for command in script.split(';') {
+        let is_command = is_one_off && self.behaviour.is_some();
+        let waits = script.contains("sleep ")
+            || (self.body["OpenStdin"] == true && ["sh", "cat"].contains(&&*script));
+        self.run_script(&script)
+            .or((is_command && !waits).then_some(0))
+    }
+
+    /// Returns the exit code if the script has one.
+    pub(super) fn run_script(&mut self, script: &str) -> Option<i64> {
+        for command in script.split([';', '\n']) {
             match command.trim().split_once(' ') {
                 Some(("exit", code)) => return Some(code.parse().unwrap_or(2)),
                 Some(("echo", words)) => match words.strip_suffix(" >&2") {
@@ -60,7 +90,7 @@ impl Container {
                 _ => {}
             }
         }
-        (is_one_off && self.behaviour.is_some()).then_some(0)
+        None
     }
 
     /// Returns the exit code as soon as the container does not run.
@@ -99,9 +129,7 @@ impl Container {
             } else {
                 ""
             };
-            let payload = format!("{time}{}\n", line.text);
-            let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
-            Bytes::from([&[line.stream, 0, 0, 0], &length, payload.as_bytes()].concat())
+            line.frame(time, self.body["Tty"] == true)
         }));
         let end = request.is_true("follow").then(|| self.wait());
         let end = stream::iter(end).filter_map(|exit| exit.map(|_| None));

@@ -74,8 +74,21 @@ pub(super) fn texts(value: &Value) -> Vec<String> {
 
 pub(super) async fn respond(
     engine: &FakeEngine,
-    request: hyper::Request<Incoming>,
+    mut request: hyper::Request<Incoming>,
 ) -> hyper::Response<Body> {
+    let container = request
+        .uri()
+        .path()
+        .strip_suffix("/attach")
+        .and_then(|path| path.rsplit('/').next());
+    if let Some(id) = container.map(str::to_owned) {
+        super::attach::serve(engine, id, hyper::upgrade::on(&mut request));
+        let response = hyper::Response::builder()
+            .status(101)
+            .header("connection", "upgrade")
+            .header("upgrade", "tcp");
+        return response.body(Full::default().boxed_unsync()).unwrap();
+    }
     let (head, body) = request.into_parts();
     let body = body
         .collect()
@@ -84,6 +97,12 @@ pub(super) async fn respond(
         .unwrap_or_default();
     engine.delay(&head.method, head.uri.path()).await;
     let response = answer(&mut engine.state(), &head, &body);
+    if head.uri.path().ends_with("/images/load") {
+        let siblings = engine.state().siblings.clone();
+        for sibling in siblings.iter().filter_map(std::sync::Weak::upgrade) {
+            let _ = sibling.lock().load_image(&body);
+        }
+    }
     let (release, released) = oneshot::channel();
     let pause = engine.state().pause.take_if(|(remaining, _)| {
         !head.method.is_safe() && std::mem::replace(remaining, remaining.saturating_sub(1)) == 0
@@ -150,6 +169,7 @@ fn answer(
                 _ => Err((401, "authentication required".to_owned())),
             }
         }
+        ("GET", ["distribution", ..]) => Ok((200, json!({"Platforms": []}))),
         (method, ["images", rest @ ..]) => state.route_images(method, rest, &request),
         (method, ["containers", rest @ ..]) => state.route_containers(method, rest, &request),
         (method, ["volumes", rest @ ..]) => state.route_volumes(method, rest, &request),
@@ -179,7 +199,7 @@ impl EngineState {
             ["version"] => Some(
                 json!({"Version": version, "ApiVersion": version, "MinAPIVersion": "1.24", "Arch": "amd64"}),
             ),
-            ["info"] => Some(json!({"DockerRootDir": DATA_ROOT})),
+            ["info"] => Some(json!({"DockerRootDir": DATA_ROOT, "LoggingDriver": "json-file"})),
             ["networks"] => Some(self.networks.iter().map(network).collect()),
             ["networks", "bridge"] => {
                 let created = humantime::format_rfc3339_nanos(self.started).to_string();

@@ -37,3 +37,5 @@ pub use arpanet_testkit_base::simulation::*;
 
 #[cfg(feature = "deployments")]
 pub use self::services::SimulatedCluster;
+#[cfg(feature = "deployments")]
+pub use crate::engine::image_archive;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use arpanet_core::application::{Cause, DeployState};
 use arpanet_core::roster::Role;
-use arpanet_core::{Cluster, Deployments, NodeAddr};
+use arpanet_core::{Cluster, ClusterApi, Deployments, NodeAddr};
 use tokio::time::Instant;
 
 use super::{HostRef, TestImage, World};
@@ -38,7 +38,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(2 * 60 * 60);
 ///
 /// Containers run no programs, and carry no traffic. Each image has a `HEALTHCHECK`, whose result follows its [`TestImage`], as that of
 /// a spec's check does. If the last word of a command is a script of `echo TEXT`, `cat FILE` and `exit CODE`, separated by semicolons,
-/// it is simulated. Any other one-off command exits with 0, unless its image crashes.
+/// it is simulated. With `sleep SECONDS`, a command runs until it is stopped. An interactive `sh` runs such lines, and `cat` returns its input.
+/// Any other one-off command exits with 0, unless its image crashes. In an `exec`, only `cat`, `["print", TEXT]` and `["exit", CODE]` end.
 ///
 /// # Panics
 /// All methods panic for a host that the cluster does not have. Those that return something of a host also panic while it is off.
@@ -57,7 +58,14 @@ impl SimulatedCluster {
             engine.state().declare_images(images);
             (node, engine)
         };
-        Self(EngineCluster::start(world, nodes.into_iter().map(with_engine)).await)
+        let hosts = Vec::from_iter(nodes.into_iter().map(with_engine));
+        for (node, engine) in &hosts {
+            let others = hosts
+                .iter()
+                .filter(|(other, _)| other.local_node() != node.local_node());
+            engine.state().siblings = others.map(|(_, other)| Arc::downgrade(&other.0)).collect();
+        }
+        Self(EngineCluster::start(world, hosts).await)
     }
 
     #[track_caller]
@@ -74,7 +82,26 @@ impl SimulatedCluster {
         self.0.endpoint(self.index(host)).deployments()
     }
 
-    /// Returns the cluster logic of a node, for its labels, networks, records and drains.
+    /// Returns the calls for the nodes, networks and records of the cluster, as `NodeClient::api` has them.
+    #[must_use]
+    #[track_caller]
+    pub fn api(&self, host: impl HostRef) -> Arc<dyn ClusterApi> {
+        self.node(host).api()
+    }
+
+    /// Whether a running container, such as `shop-web-1`, could open a connection to `NAME:PORT` or `IP:PORT`.
+    ///
+    /// This applies the names of its networks, and the same filter as a real node. It ignores health and partitions.
+    ///
+    /// # Panics
+    /// If no host runs that container, or the destination lacks a port.
+    #[must_use]
+    #[track_caller]
+    pub fn can_connect(&self, container: &str, destination: &str) -> bool {
+        self.0.can_connect(container, destination)
+    }
+
+    /// Returns the cluster logic of a node, for its drains, events and further calls.
     #[must_use]
     #[track_caller]
     pub fn node(&self, host: impl HostRef) -> &Cluster {

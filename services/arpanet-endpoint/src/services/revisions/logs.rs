@@ -91,7 +91,7 @@ async fn read_end(site: &Site, id: &ContainerId, replica: &str) -> Result<Vec<Lo
     let (node, mut output) = (site.local.node, site.local.logs(id, &options).await?);
     while let Some(entry) = output.next().await? {
         bytes += entry.text.len();
-        let line = LogLine::new(replica.to_owned(), node, entry.stream, entry.text);
+        let line = entry.into_line(replica, node);
         lines.push_back(line);
         while bytes > PastVersion::MAX_LOG_BYTES
             && let Some(first) = lines.pop_front()

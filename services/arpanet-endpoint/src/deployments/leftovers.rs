@@ -1,0 +1,87 @@
+//! Removes what a call has created for a project, if that call could not: its node has died, or another node was down at the project's end.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::time::sleep;
+
+use super::{command, images, provisions, state};
+use crate::docker::{Json, labels};
+use crate::services::Services;
+use crate::services::reconciler::{Duty, Wake};
+
+const INTERVAL: Duration = Duration::from_secs(60);
+/// The time after a command's end in which its caller reads the rest of its output, and removes it.
+const READING_TIME: Duration = Duration::from_secs(60 * 60);
+/// The time for which an uploaded image waits for the first deploy of its project.
+const UPLOAD_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+
+#[derive(Debug, Default)]
+pub(super) struct Leftovers;
+
+impl Duty for Leftovers {
+    /// The inventories must be current, which they are not right after the start.
+    async fn prepare(&mut self, _: &Services) {
+        sleep(INTERVAL).await;
+    }
+
+    async fn pass(&mut self, services: &Arc<Services>) -> Wake {
+        remove_commands(services).await;
+        let (site, inventories) = (&services.site, &services.inventories);
+        if site.cluster.has_quorum() && inventories.are_current() {
+            let projects = state::projects(inventories);
+            services.images.release_credentials(&projects, INTERVAL);
+            let has_ended =
+                |project: &str, age| !projects.contains(project) && age > UPLOAD_LIFETIME;
+            images::remove_local(services, has_ended).await;
+            let first = site.nodes().engines().map(|engine| engine.node).min();
+            for project in provisions::projects_with_networks(site) {
+                if first == Some(site.local.node) && !projects.contains(&project) {
+                    provisions::release_network(services, &project).await;
+                }
+            }
+        }
+        Wake::After(INTERVAL)
+    }
+}
+
+/// Ends the commands of this node that have outlasted their timeout, or whose caller has not removed them.
+async fn remove_commands(services: &Services) {
+    let (engine, inventory) = (&services.site.local, services.site.inventory());
+    for known in inventory
+        .containers
+        .values()
+        .filter(|known| state::is_command(known))
+    {
+        let Ok(container) = engine.inspect(&known.id).await else {
+            continue;
+        };
+        let age = |time: &serde_json::Value| {
+            time.time()
+                .and_then(|time| SystemTime::from(time).elapsed().ok())
+        };
+        let (json, settings) = (&container.json, container.settings());
+        let is_due = match container.is_running() {
+            true => {
+                let limit = container
+                    .labels()
+                    .parse::<u64>(labels::TIMEOUT)
+                    .map(Duration::from_secs);
+                let grace = settings.stop_timeout().unwrap_or_default() + INTERVAL;
+                limit.is_some_and(|limit| {
+                    age(&json["State"]["StartedAt"]) > Some(limit.saturating_add(grace))
+                })
+            }
+            false => {
+                [&json["Created"], &json["State"]["FinishedAt"]]
+                    .into_iter()
+                    .filter_map(age)
+                    .min()
+                    > Some(READING_TIME)
+            }
+        };
+        if is_due && let Err(error) = command::remove_with_volumes(engine, &known.id, true).await {
+            tracing::warn!(%error, name = %known.name, "could not remove the container of a command");
+        }
+    }
+}

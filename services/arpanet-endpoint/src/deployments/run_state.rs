@@ -1,0 +1,167 @@
+//! Stops and restarts the replicas of a service, without a change of its revision.
+
+use std::sync::Arc;
+
+use arpanet_core::deployment::{
+    Applied, ApplyEvent, ApplyStage, ChangeKind, Deployment, Operation, PlannedChange, Update,
+};
+use arpanet_core::{Error, ErrorKind, Result};
+use futures_util::future::join_all;
+
+use super::{Events, history, spawn_operation, state};
+use crate::model::{DesiredState, Member, Place, RunState, ServiceId};
+use crate::services::Services;
+use crate::services::relocation::failover;
+use crate::services::replacement::driver::Driver;
+use crate::services::replacement::readiness;
+use crate::services::start::Inspected;
+use crate::transport::{ClusterLock, Parameters, Verb};
+
+/// Returns when it is this call's turn. `verb` is a stop or a restart.
+pub(super) async fn begin(
+    services: Arc<Services>,
+    service: ServiceId,
+    verb: Verb,
+) -> Result<Operation<ApplyEvent, Applied>> {
+    let site = Arc::clone(&services.site);
+    let turn = site.lock(ClusterLock::Apply(service.clone())).await?;
+    history::read_applied(&services, &service).await?;
+    Ok(spawn_operation(&site, |events| async move {
+        let _turn = turn;
+        let call = Call {
+            services: &services,
+            service: &service,
+            events,
+        };
+        let replicas = call.settle().await?;
+        let mut applied = Applied::new(
+            Deployment::absent(service.to_string()),
+            Vec::new(),
+            Vec::new(),
+        );
+        match verb {
+            Verb::Stop => call.stop_all(&replicas, &mut applied).await?,
+            _ => call.restart_all(&replicas, &mut applied).await?,
+        }
+        applied.deployment =
+            state::get(&services.inventories, &service).unwrap_or(applied.deployment);
+        Ok(applied)
+    }))
+}
+
+struct Call<'a> {
+    services: &'a Services,
+    service: &'a ServiceId,
+    events: Events<ApplyEvent, Applied>,
+}
+
+fn change(member: &Member, kind: ChangeKind) -> PlannedChange {
+    PlannedChange::new(member.replica.to_string(), kind, member.node)
+}
+
+impl Call<'_> {
+    fn report(&self, stage: ApplyStage, member: &Member) {
+        let event = ApplyEvent::now(stage, &member.replica, member.node);
+        let _ = self.events.try_send(Update::Event(event));
+    }
+
+    /// Ends the deploy that an earlier call has left, and returns the replicas in the order of their numbers.
+    async fn settle(&self) -> Result<Vec<Member>> {
+        let mut driver = Driver::lock(&self.services.inventories, self.service.clone()).await?;
+        let mut replicas = driver.settle().await?;
+        replicas.retain(|member| member.place == Place::Current);
+        replicas.sort_by_key(|member| member.number);
+        Ok(replicas)
+    }
+
+    async fn store(&self, numbers: &[u32], state: RunState) -> Result<()> {
+        let change = |desired: &mut DesiredState| {
+            // Another node would otherwise continue the rollout of a caller that has ended, and start all replicas.
+            if let Some(goal) = desired
+                .versions
+                .pending
+                .clone()
+                .filter(|_| state == RunState::Stopped(0))
+            {
+                desired.withdraw_pending(&goal.caller);
+            }
+            numbers
+                .iter()
+                .for_each(|number| desired.set_run_state(*number, state));
+        };
+        Ok(self
+            .services
+            .inventories
+            .change_desired(self.service, change)
+            .await?)
+    }
+
+    async fn stop_all(&self, replicas: &[Member], applied: &mut Applied) -> Result<()> {
+        // This comes first, so that no node repairs what the further steps stop.
+        let numbers = Vec::from_iter(self.services.inventories.desired(self.service).numbers());
+        self.store(&numbers, RunState::Stopped(0)).await?;
+        for member in replicas.iter().filter(|member| member.is_running) {
+            applied.changes.push(change(member, ChangeKind::Stop));
+            if member.is_lost {
+                let (name, node) = (
+                    &member.replica,
+                    self.services.site.nodes().name(member.node),
+                );
+                applied.warnings.push(format!(
+                    "{name} can still run, and stops when {node} returns"
+                ));
+            }
+        }
+        let stops = Vec::from_iter(replicas.iter().map(|member| self.stop(member)));
+        join_all(stops).await.into_iter().collect()
+    }
+
+    async fn stop(&self, member: &Member) -> Result<()> {
+        let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
+        let Some(engine) = nodes.engine(member.node).filter(|_| !member.is_lost) else {
+            inventories.stop_later(member.node, &member.key).await?;
+            if let Some((_, known)) = nodes.container(&member.id) {
+                failover::cancel(&nodes, known).await?;
+            }
+            return Ok(());
+        };
+        if member.is_running {
+            self.report(ApplyStage::Stopping, member);
+        }
+        let container = engine.inspect(&member.id).await?;
+        let replica = Inspected::new(inventories, engine, &container);
+        replica.end_run(Verb::Stop, &Parameters::default()).await?;
+        Ok(engine.announce(&[&member.id]).await?)
+    }
+
+    async fn restart_all(&self, replicas: &[Member], applied: &mut Applied) -> Result<()> {
+        let inventories = &self.services.inventories;
+        for member in replicas {
+            let nodes = self.services.site.nodes();
+            let engine = nodes.live_engine(member.node)?;
+            let container = engine.inspect(&member.id).await?;
+            self.store(&[member.number], RunState::Running).await?;
+            self.report(ApplyStage::Starting, member);
+            if container.is_running() {
+                let replica = Inspected::new(inventories, engine, &container);
+                replica
+                    .end_run(Verb::Restart, &Parameters::default())
+                    .await?;
+            }
+            let verdict = readiness::start_and_wait(inventories, engine, &member.id).await?;
+            let _ = engine.announce(&[&member.id]).await;
+            verdict.map_err(|cause| {
+                let message = format!("{} on {} {cause}", member.replica, engine.name);
+                Error::new(ErrorKind::NotReady, message).with_hint("the further replicas were not restarted; correct the cause, or apply another version")
+            })?;
+            self.report(ApplyStage::Serving, member);
+            let kind = if container.is_running() {
+                ChangeKind::Restart
+            } else {
+                ChangeKind::Start
+            };
+            applied.changes.push(change(member, kind));
+        }
+        Ok(())
+    }
+}

@@ -2,35 +2,44 @@
 
 use arpanet_core::Result;
 use arpanet_testkit::simulation::{SimulatedCluster, TestImage};
-use examples::paas::App;
+use examples::paas::{App, Paas};
 
 #[tokio::main(flavor = "current_thread", start_paused = true)]
 async fn main() -> Result<()> {
     let images = [
-        ("postgres:17", TestImage::Healthy),
         ("nginx:1", TestImage::Healthy),
-        ("nginx:2", TestImage::Healthy),
-        ("nginx:3", TestImage::NeverReady),
+        ("tiny-paas", TestImage::Healthy),
+        ("shop:1", TestImage::Healthy),
+        ("shop:2", TestImage::Healthy),
+        ("shop:3", TestImage::NeverReady),
     ];
     let mut cluster = SimulatedCluster::start(3, &images).await;
-    let (deployments, mut app) = (
-        cluster.deployments("0.1"),
-        App::parse(include_str!("../shop.json"))?,
-    );
-    for (image, _) in &images[1..] {
-        println!("deploy {image}");
-        app.web.image = (*image).to_owned();
-        if let Err(error) = app.deploy(&*deployments, |line| println!("  {line}")).await {
-            println!("  {error}");
+    let paas = Paas {
+        deployments: cluster.deployments("0.1"),
+        cluster: cluster.api("0.1"),
+    };
+    paas.install("tiny-paas", 80, "secret").await?;
+    for (image, _) in &images[2..] {
+        let app = App {
+            image: (*image).to_owned(),
+            replicas: 3,
+            env: [].into(),
+            worker: None,
+            migration: None,
+            database: None,
+        };
+        match paas.deploy(&"shop".parse()?, &app).await {
+            Ok(_) => println!("{image} is deployed"),
+            Err(error) => println!("{error}"),
         }
     }
 
     println!("0.3 loses its power");
     cluster.power_off("0.3").await;
     cluster.settle().await;
-    for replica in deployments.get("shop/web").await?.replicas {
+    for replica in paas.deployments.get("shop/web").await?.replicas {
         println!(
-            "  {} runs {} on {}",
+            "{} runs {} on {}",
             replica.name, replica.image, replica.node
         );
     }

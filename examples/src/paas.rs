@@ -1,158 +1,184 @@
-//! A small PaaS: it deploys an app with a database and a web service from a description in JSON.
+//! A small PaaS. Each app has a web service, and can have a worker, a database and a migration.
 //!
-//! The cluster does the placement, the updates, the rollbacks and the failover. So the PaaS needs no loop, no leader and no state.
+//! One router serves all apps by their host names. The cluster does the placement, the updates, the rollbacks and the failover.
+//! So the PaaS needs no loop, no leader and no state of its own.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::time::Duration;
 
-use arpanet_core::deployment::{CommandRequest, ServiceSpec};
-use arpanet_core::runtime::{Check, ContainerSpec, Environment};
-use arpanet_core::{Deployments, Error, ErrorKind, Result};
+use arpanet_core::deployment::{CommandRequest, RollbackRequest, ServiceSpec};
+use arpanet_core::runtime::{Check, ContainerSpec, Exec};
+use arpanet_core::{ClusterApi, Deployments, Error, ErrorKind, Result, ServiceName};
 use serde::Deserialize;
 
-/// The description of an app.
-#[derive(Debug, Clone, Deserialize)]
+const ROUTER: &str = "edge/router";
+/// Sends the requests for `NAME.DOMAIN` to the web service of the app `NAME`. A new app therefore needs no change here.
+const NGINX: &str = r"events {}
+http {
+  resolver 127.0.0.11 valid=1s ipv6=off;
+  server {
+    listen 80;
+    server_name ~^(?<app>[a-z0-9-]+)\.;
+    client_max_body_size 0;
+    proxy_buffering off;
+    proxy_connect_timeout 2s;
+    proxy_read_timeout 1h;
+    proxy_set_header Host $host;
+    location / { proxy_pass http://web.$app.apps.internal:8080; }
+  }
+}";
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+/// The description of an app, which a customer writes.
+#[derive(Debug, Clone, Hash, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct App {
-    /// The name of its project.
-    pub name: String,
-    /// Its database, which the web service reaches as `db`.
-    pub database: Option<Database>,
-    /// Its web service.
-    pub web: Web,
-}
-
-/// One container with a volume.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Database {
-    /// The image.
+    /// The image of the web service, the worker and the migration. Its server must listen on port 8080.
     pub image: String,
-    /// The port at which it accepts connections when it is ready.
-    pub port: u16,
-    /// The directory with its files.
-    pub directory: String,
-    /// Environment variables.
-    #[serde(default)]
-    pub env: BTreeMap<String, String>,
-}
-
-/// Replicas without data, behind one port of all hosts.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Web {
-    /// The image.
-    pub image: String,
-    /// The number of containers.
+    /// The number of web servers.
     pub replicas: u32,
-    /// The port of its server.
-    pub port: u16,
-    /// The port that all hosts forward to it.
-    pub public_port: u16,
-    /// The path of its HTTP check, such as `/health`.
-    pub check: String,
-    /// Environment variables.
+    /// The variables of all its containers.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
+    /// The command of its worker.
+    pub worker: Option<Vec<String>>,
     /// A command that runs in the new image before each deploy.
     pub migration: Option<Vec<String>>,
+    /// The image of its PostgreSQL, which the other containers reach as `db`.
+    pub database: Option<String>,
 }
 
-impl App {
-    /// Reads a description.
-    ///
-    /// # Errors
-    /// [`ErrorKind::InvalidInput`] with the position of the mistake.
-    pub fn parse(json: &str) -> Result<Self> {
-        serde_json::from_str(json.trim_start_matches('\u{feff}')).map_err(|source| {
-            Error::new(
-                ErrorKind::InvalidInput,
-                "the description of the app is invalid",
-            )
-            .with_source(source)
-            .with_hint("examples/shop.json has all fields")
-        })
+/// The PaaS, on a real cluster or on a simulated one.
+#[derive(Debug, Clone)]
+pub struct Paas {
+    /// The services of the cluster.
+    pub deployments: Arc<dyn Deployments>,
+    /// Its records list the apps.
+    pub cluster: Arc<dyn ClusterApi>,
+}
+
+/// Returns the project of an app. That is its identity in the cluster, so no customer may get a project of the PaaS itself.
+pub fn project(name: &ServiceName) -> Result<&str> {
+    match name.as_str() {
+        "edge" | "paas" => Err(Error::new(ErrorKind::InvalidInput, "that name is reserved")),
+        name => Ok(name),
+    }
+}
+
+impl Paas {
+    /// Deploys the router on a port of all hosts, and the PaaS itself as the app `paas`. Both survive the loss of a host.
+    pub async fn install(&self, image: &str, port: u16, token: &str) -> Result<()> {
+        let nginx = ContainerSpec::image("nginx:1").ingress(format!("{port}:80").parse()?);
+        let router = ServiceSpec::new(ROUTER, nginx).file("/etc/nginx/nginx.conf", NGINX);
+        self.apply(router.replicas(2)).await?;
+        let server = ContainerSpec::image(image)
+            .entrypoint(["/tiny-paas", "serve"])
+            .env("PAAS_TOKEN", token)
+            .check(Check::new("tcp:8080".parse()?))
+            .mount("/run/arpanet2/agent.sock:/run/arpanet2/agent.sock".parse()?)
+            .mount("/var/run/docker.sock:/var/run/docker.sock".parse()?);
+        self.apply(ServiceSpec::new("paas/web", server).open_to(ROUTER))
+            .await
     }
 
-    /// Creates or updates the database, runs the migration, and then updates the web service. `report` gets the progress.
-    ///
-    /// # Errors
-    /// Those of [`Deployments::apply`], and [`ErrorKind::Conflict`] if the migration fails. The earlier web service then keeps running.
-    pub async fn deploy(
-        &self,
-        deployments: &dyn Deployments,
-        report: impl Fn(String),
-    ) -> Result<()> {
-        let web = self.web_spec()?;
+    /// Creates or updates the database, runs the migration, and then updates the web service and the worker. Returns the migration's output.
+    pub async fn deploy(&self, name: &ServiceName, app: &App) -> Result<String> {
+        let (project, mut output) = (project(name)?, String::new());
+        let service = |role: &str, mut container: ContainerSpec| {
+            container.env.0.extend(app.env.clone());
+            ServiceSpec::new(format!("{project}/{role}"), container).untrusted(true)
+        };
+        // With this variable, the web service and the worker always get their revisions together.
+        let mut release = DefaultHasher::new();
+        app.hash(&mut release);
+        let code = ContainerSpec::image(&app.image).env("RELEASE", release.finish().to_string());
+        let web = service("web", code.clone().check(Check::new("tcp:8080".parse()?)));
+        let web = web.replicas(app.replicas).open_to(ROUTER);
         web.validate()?;
-        if let Some(database) = self.database_spec()? {
-            apply(deployments, &database, &report).await?;
+
+        self.cluster
+            .put_record(&format!("apps/{project}"), "")
+            .await?;
+        if let Some(image) = &app.database {
+            let database = ContainerSpec::image(image)
+                .mount("data:/var/lib/postgresql/data".parse()?)
+                .check(Check::new("tcp:5432".parse()?));
+            self.apply(service("db", database)).await?;
         }
-        if let Some(command) = &self.web.migration {
-            let mut migration = deployments.run(&CommandRequest::new(&web, command)).await?;
+        if let Some(command) = &app.migration {
+            let request = without_entrypoint(web.clone(), command).timeout(COMMAND_TIMEOUT);
+            let mut migration = self.deployments.run(&request).await?;
             while let Some(line) = migration.next().await {
-                report(line.to_string());
+                output += &format!("{}\n", line.text);
             }
             let code = migration.finished().await?;
             if code != 0 {
-                let message = format!("the migration has exited with code {code}");
+                let message = format!("the migration has exited with code {code}: {output}");
                 return Err(Error::new(ErrorKind::Conflict, message));
             }
         }
-        apply(deployments, &web, &report).await
+        self.apply(web).await?;
+        let worker = service("worker", code.entrypoint(app.worker.iter().flatten()));
+        self.apply(worker.replicas(app.worker.is_some().into()))
+            .await?;
+        Ok(output)
     }
 
-    /// Removes the containers of an app. The volume of its database stays.
-    ///
-    /// # Errors
-    /// Those of [`Deployments::remove`].
-    pub async fn remove(deployments: &dyn Deployments, name: &str) -> Result<()> {
-        for service in ["web", "db"] {
-            deployments
-                .remove(&format!("{name}/{service}"), false)
+    /// Returns the web service and the worker to their versions before the last deploy.
+    pub async fn rollback(&self, name: &ServiceName) -> Result<()> {
+        let (project, request) = (project(name)?, RollbackRequest::previous());
+        let web = self
+            .deployments
+            .rollback(&format!("{project}/web"), &request)
+            .await?;
+        web.finished().await?;
+        match self
+            .deployments
+            .rollback(&format!("{project}/worker"), &request)
+            .await
+        {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            worker => worker?.finished().await.map(drop),
+        }
+    }
+
+    /// Starts a shell in a new container, with the image, the variables and the network of the web service.
+    pub async fn console(&self, name: &ServiceName) -> Result<Exec> {
+        let web = self
+            .deployments
+            .spec(&format!("{}/web", project(name)?), true)
+            .await?;
+        let request = without_entrypoint(web, &["sh".to_owned()]).timeout(COMMAND_TIMEOUT);
+        self.deployments.run_interactive(&request, None).await
+    }
+
+    /// Returns the names of all apps.
+    pub async fn list(&self) -> Result<Vec<String>> {
+        let records = self.cluster.records("apps/").await?;
+        Ok(records.keys().map(|key| key.replace("apps/", "")).collect())
+    }
+
+    /// Removes an app with its images and its database.
+    pub async fn remove(&self, name: &ServiceName) -> Result<()> {
+        let project = project(name)?;
+        for role in ["web", "worker", "db"] {
+            self.deployments
+                .remove(&format!("{project}/{role}"), true)
                 .await?;
         }
-        Ok(())
+        self.cluster.delete_record(&format!("apps/{project}")).await
     }
 
-    fn database_spec(&self) -> Result<Option<ServiceSpec>> {
-        let Some(database) = &self.database else {
-            return Ok(None);
-        };
-        let mut container = ContainerSpec::image(&database.image)
-            .mount(format!("data:{}", database.directory).parse()?)
-            .check(Check::new(format!("tcp:{}", database.port).parse()?));
-        container.env = Environment(database.env.clone());
-        Ok(Some(ServiceSpec::new(
-            format!("{}/db", self.name),
-            container,
-        )))
-    }
-
-    fn web_spec(&self) -> Result<ServiceSpec> {
-        let web = &self.web;
-        let mut container = ContainerSpec::image(&web.image)
-            .ingress(format!("{}:{}", web.public_port, web.port).parse()?)
-            .check(Check::new(format!("http:{}", web.check).parse()?));
-        container.env = Environment(web.env.clone());
-        let spec = ServiceSpec::new(format!("{}/web", self.name), container);
-        Ok(spec.replicas(web.replicas).failover(true))
+    async fn apply(&self, spec: ServiceSpec) -> Result<()> {
+        let operation = self.deployments.apply(&spec.failover(true)).await?;
+        operation.finished().await.map(drop)
     }
 }
 
-async fn apply(
-    deployments: &dyn Deployments,
-    spec: &ServiceSpec,
-    report: impl Fn(String),
-) -> Result<()> {
-    let mut operation = deployments.apply(spec).await?;
-    while let Some(event) = operation.next().await {
-        report(event.to_string());
-    }
-    operation
-        .finished()
-        .await?
-        .warnings
-        .into_iter()
-        .for_each(report);
-    Ok(())
+/// The entrypoint of an image would get the command as its arguments, and could ignore them.
+fn without_entrypoint(mut spec: ServiceSpec, command: &[String]) -> CommandRequest {
+    spec.container.entrypoint = Some(Vec::new());
+    CommandRequest::new(&spec, command)
 }

@@ -1,113 +1,178 @@
-//! A small PaaS with an embedded node. Run it as root on each host.
+//! The HTTP API of a small PaaS. `tiny-paas install` deploys this program as a service of the cluster that it manages.
 
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::io;
 
 use arpanet_client::NodeClient;
-use arpanet_core::admission::TokenRequest;
-use arpanet_core::roster::Role;
+use arpanet_core::deployment::ServiceSpec;
+use arpanet_core::runtime::{ExecInput, ExecOutput, LogOptions};
+use arpanet_core::{Error, ErrorKind, Result, ServiceName};
+use axum::body::{Body, Bytes};
+use axum::extract::{Path, Request, State};
+use axum::http::{StatusCode, header};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post, put};
+use axum::{Json, Router};
+use bollard::query_parameters::BuildImageOptionsBuilder;
+use examples::paas::{App, Paas, project};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use subtle::ConstantTimeEq;
 
-use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
-use arpanet_node::Node;
-use clap::Parser;
-use examples::paas::App;
-use tokio::signal::unix::{SignalKind, signal};
-
-const SECRET_VARIABLE: &str = "JOIN_SECRET";
-const SOCKET: &str = "/run/arpanet2/agent.sock";
-
-/// A small PaaS on arpanet2
-#[derive(Parser)]
-#[command(name = "tiny-paas")]
-enum Command {
-    /// Create a cluster with the password in JOIN_SECRET, and run its first node
-    Boot {
-        /// The address of this node, such as 0.1
-        address: NodeAddr,
-    },
-    /// Join a cluster with the token in JOIN_SECRET, and run a node
-    Join {
-        /// The address of this node, such as 0.2
-        address: NodeAddr,
-        /// The IP address or host name of a server
-        server: String,
-    },
-    /// Print a token with which one host can join as a server
-    Token,
-    /// Deploy, update or scale an app
-    Deploy {
-        /// The description of the app, in JSON
-        file: PathBuf,
-    },
-    /// Remove the containers of an app, and keep its volume
-    Remove {
-        /// The name of the app
-        name: String,
-    },
-}
-
-fn main() -> ExitCode {
-    arpanet_node::run_helper();
-    let Err(error) = execute(Command::parse()) else {
-        return ExitCode::SUCCESS;
-    };
-    eprintln!("error: {}", error.message_with_causes());
-    if let Some(hint) = error.hint() {
-        eprintln!("hint: {hint}");
-    }
-    ExitCode::FAILURE
-}
+const USAGE: &str = "usage: PAAS_TOKEN=SECRET tiny-paas install IMAGE PORT";
 
 #[tokio::main]
-async fn execute(command: Command) -> Result<()> {
-    match command {
-        Command::Boot { address } => serve(address, None).await,
-        Command::Join { address, server } => serve(address, Some(server)).await,
-        Command::Token => {
-            let mut request = TokenRequest::default();
-            request.role = Role::Server;
-            let created = NodeClient::new(SOCKET)?.create_token(&request).await?;
-            println!("{}", created.token);
-            Ok(())
-        }
-        Command::Deploy { file } => deploy(&file).await,
-        Command::Remove { name } => {
-            App::remove(&*NodeClient::new(SOCKET)?.deployments(), &name).await
-        }
+async fn main() {
+    let args = Vec::from_iter(std::env::args().skip(1));
+    if let Err(error) = run(&Vec::from_iter(args.iter().map(String::as_str))).await {
+        eprint!("{}", describe(&error));
+        std::process::exit(1);
     }
 }
 
-/// Runs the node until a signal or `arpanet2 stop` ends it. Containers keep running.
-async fn serve(address: NodeAddr, server: Option<String>) -> Result<()> {
-    let secret = std::env::var(SECRET_VARIABLE).map_err(|_| {
-        let message = format!("{SECRET_VARIABLE} is not set");
-        Error::new(ErrorKind::InvalidInput, message)
-            .with_hint("set it to a new password for boot, or to the output of `tiny-paas token`")
-    })?;
-    let mut terminate = signal(SignalKind::terminate()).map_err(|source| {
-        Error::new(ErrorKind::Internal, "cannot handle signals").with_source(source)
-    })?;
-    let builder = Node::builder().address(address);
-    let node = match server {
-        Some(server) => builder.join(secret, server).await?,
-        None => builder.boot(secret).await?,
+async fn run(args: &[&str]) -> Result<()> {
+    let agent = NodeClient::new("/run/arpanet2/agent.sock")?;
+    let paas = Paas {
+        deployments: agent.deployments(),
+        cluster: agent.api(),
     };
-    let services = node.deployments().list().await?;
-    println!("{address} is ready, and knows {} services", services.len());
-    tokio::select! {
-        result = node.stopped() => return result,
-        _ = terminate.recv() => {}
-        _ = tokio::signal::ctrl_c() => {}
+    let token = std::env::var("PAAS_TOKEN")
+        .ok()
+        .filter(|token| !token.is_empty());
+    match (args, token) {
+        (["install", image, port], Some(token)) if let Ok(port) = port.parse() => {
+            paas.install(image, port, &token).await
+        }
+        (["serve"], Some(token)) => serve(paas, token).await.map_err(failure),
+        _ => Err(Error::new(ErrorKind::InvalidInput, USAGE)),
     }
-    node.shutdown().await
 }
 
-/// Deploys through the node of this host, which another process runs.
-async fn deploy(file: &Path) -> Result<()> {
-    let json = std::fs::read_to_string(file).map_err(|source| {
-        let message = format!("could not read {}", file.display());
-        Error::new(ErrorKind::InvalidInput, message).with_source(source)
-    })?;
-    let (app, deployments) = (App::parse(&json)?, NodeClient::new(SOCKET)?.deployments());
-    app.deploy(&*deployments, |line| println!("{line}")).await
+async fn serve(paas: Paas, token: String) -> io::Result<()> {
+    let routes = Router::new()
+        .route("/apps", get(list))
+        .route("/apps/{name}", put(deploy).delete(remove))
+        .route("/apps/{name}/image", put(upload))
+        .route("/apps/{name}/build", post(build))
+        .route("/apps/{name}/rollback", post(rollback))
+        .route("/apps/{name}/console", post(console))
+        .route("/apps/{name}/logs/{service}", get(logs))
+        .layer(from_fn_with_state(format!("Bearer {token}"), authenticate))
+        .with_state(paas);
+    axum::serve(tokio::net::TcpListener::bind("0.0.0.0:8080").await?, routes).await
+}
+
+async fn authenticate(State(expected): State<String>, request: Request, next: Next) -> Response {
+    match request.headers().get(header::AUTHORIZATION) {
+        Some(sent) if sent.as_bytes().ct_eq(expected.as_bytes()).into() => next.run(request).await,
+        _ => StatusCode::UNAUTHORIZED.into_response(),
+    }
+}
+
+type Name = Path<ServiceName>;
+type Reply<T> = Result<T, Failure>;
+
+async fn list(State(paas): State<Paas>) -> Reply<Json<Vec<String>>> {
+    Ok(Json(paas.list().await?))
+}
+
+async fn deploy(State(paas): State<Paas>, name: Name, Json(app): Json<App>) -> Reply<String> {
+    Ok(paas.deploy(&name, &app).await?)
+}
+
+async fn remove(State(paas): State<Paas>, name: Name) -> Reply<()> {
+    Ok(paas.remove(&name).await?)
+}
+
+async fn rollback(State(paas): State<Paas>, name: Name) -> Reply<()> {
+    Ok(paas.rollback(&name).await?)
+}
+
+/// Returns the name of an app's image. No other app can use an image with that name.
+fn image_of(name: &ServiceName) -> Result<String> {
+    Ok(format!(
+        "{}.{}/app",
+        project(name)?,
+        ServiceSpec::PROJECT_DOMAIN
+    ))
+}
+
+async fn upload(State(paas): State<Paas>, name: Name, archive: Body) -> Reply<String> {
+    let archive = archive.into_data_stream().map_err(io::Error::other).boxed();
+    Ok(paas
+        .deployments
+        .upload_image(&image_of(&name)?, archive)
+        .await?
+        + "\n")
+}
+
+/// Builds a tar archive with a Dockerfile. A build is not confined, and can start from any image, so it must be one that you trust.
+async fn build(name: Name, context: Body) -> Reply<()> {
+    let docker = bollard::Docker::connect_with_unix_defaults().map_err(failure)?;
+    let docker = docker.negotiate_version().await.map_err(failure)?;
+    let options = BuildImageOptionsBuilder::new()
+        .t(&image_of(&name)?)
+        .forcerm(true);
+    let context = bollard::body_try_stream(context.into_data_stream().map_err(io::Error::other));
+    let steps = docker.build_image(options.build(), None, Some(context));
+    Ok(steps
+        .try_for_each(async |_| Ok(()))
+        .await
+        .map_err(failure)?)
+}
+
+/// Passes the body to a shell, and streams its output.
+async fn console(State(paas): State<Paas>, name: Name, script: Bytes) -> Reply<Body> {
+    let mut shell = paas.console(&name).await?;
+    let _ = shell.input.send(ExecInput::Data(script)).await;
+    drop(shell.input);
+    let parts = stream::poll_fn(move |context| shell.output.poll_recv(context));
+    Ok(Body::from_stream(parts.map(|part| match part {
+        ExecOutput::Output(output) => Ok::<_, Error>(output.bytes),
+        ExecOutput::Exited(code) => Ok(format!("exit code {code}\n").into()),
+        _ => Ok(Bytes::new()),
+    })))
+}
+
+async fn logs(
+    State(paas): State<Paas>,
+    Path((name, service)): Path<(ServiceName, String)>,
+) -> Reply<Body> {
+    let service = format!("{}/{service}", project(&name)?);
+    let lines = paas
+        .deployments
+        .logs(&service, LogOptions::all().tail(100))
+        .await?;
+    Ok(Body::from_stream(lines.map_ok(|line| format!("{line}\n"))))
+}
+
+struct Failure(Error);
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self(error)
+    }
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> Response {
+        let status = match self.0.kind() {
+            ErrorKind::NotFound => StatusCode::NOT_FOUND,
+            ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::UNPROCESSABLE_ENTITY,
+        };
+        (status, describe(&self.0)).into_response()
+    }
+}
+
+fn failure(cause: impl std::error::Error + Send + Sync + 'static) -> Error {
+    Error::new(ErrorKind::Internal, "the request has failed").with_source(cause)
+}
+
+fn describe(error: &Error) -> String {
+    let hint = error.hint().map(|hint| format!("hint: {hint}\n"));
+    format!(
+        "error: {}\n{}",
+        error.message_with_causes(),
+        hint.unwrap_or_default()
+    )
 }

@@ -1,11 +1,18 @@
 //! The programs in the guides are the files of this crate.
 
+#[path = "../../guide/build.rs"]
+#[expect(dead_code, reason = "a lab test runs the same calls in tiny-paas")]
+mod build;
+#[path = "../../guide/customers.rs"]
+mod customers;
 #[path = "../../guide/events.rs"]
 mod events;
 
 use std::path::Path;
 
-use arpanet_testkit::simulation::World;
+use arpanet_core::deployment::ServiceSpec;
+use arpanet_core::runtime::ContainerSpec;
+use arpanet_testkit::simulation::{SimulatedCluster, TestImage, World, image_archive};
 
 /// Returns the code blocks of a language. Their opening line can have further words.
 fn code_blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
@@ -35,6 +42,8 @@ fn the_rust_guide_shows_the_tested_programs() {
     let programs = [
         ("guide/deploy/main.rs", 60),
         ("guide/deploy/tests.rs", 30),
+        ("guide/customers.rs", 30),
+        ("guide/build.rs", 20),
         ("guide/node.rs", 10),
         ("guide/events.rs", 99),
     ];
@@ -57,4 +66,21 @@ async fn events_report_a_failed_node() {
     world.power_off("0.3");
     let failed = events::next_failed_node(&nodes[0]).await;
     assert_eq!(failed, Some(nodes[2].local_node()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_customer_is_open_to_the_router() {
+    let cluster = SimulatedCluster::start(2, &[("nginx:1", TestImage::Healthy)]).await;
+    let (api, router) = (
+        cluster.deployments("0.1"),
+        ServiceSpec::new("edge/router", ContainerSpec::image("nginx:1")),
+    );
+    api.apply(&router).await.unwrap().finished().await.unwrap();
+    assert_eq!(
+        customers::release(&*api, "shop", image_archive(1))
+            .await
+            .unwrap(),
+        0
+    );
+    assert!(cluster.can_connect("edge-router-1", "web.shop.apps.internal:8080"));
 }

@@ -1,54 +1,182 @@
-//! The PaaS in the simulation, and with a mock.
+//! The PaaS in the simulation, and with mocks.
 
-use arpanet_core::ErrorKind;
+use std::sync::Arc;
+
 use arpanet_core::deployment::Operation;
-use arpanet_core::mock::MockDeployments;
-use arpanet_testkit::simulation::{SimulatedCluster, TestImage};
-use examples::paas::App;
+use arpanet_core::mock::{MockClusterApi, MockDeployments};
+use arpanet_core::runtime::{ExecInput, ExecOutput};
+use arpanet_core::{ErrorKind, ServiceName};
+use arpanet_testkit::simulation::{SimulatedCluster, TestImage, image_archive};
+use examples::paas::{App, Paas};
 
-fn shop() -> App {
-    App::parse(include_str!("../../shop.json")).unwrap()
+fn name(text: &str) -> ServiceName {
+    text.parse().unwrap()
+}
+
+fn app(image: &str) -> App {
+    let shop: App = serde_json::from_str(include_str!("../../shop.json")).unwrap();
+    App {
+        image: image.to_owned(),
+        ..shop
+    }
+}
+
+fn paas_on(cluster: &SimulatedCluster, host: impl ToString) -> Paas {
+    let host = &*host.to_string();
+    Paas {
+        deployments: cluster.deployments(host),
+        cluster: cluster.api(host),
+    }
+}
+
+async fn start() -> (SimulatedCluster, Paas) {
+    let images = ["postgres:17", "nginx:1", "tiny-paas", "app:1", "app:2"];
+    let cluster = SimulatedCluster::start(3, &images.map(|name| (name, TestImage::Healthy))).await;
+    let paas = paas_on(&cluster, "0.1");
+    paas.install("tiny-paas", 80, "secret").await.unwrap();
+    (cluster, paas)
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_app_runs_with_its_database_and_keeps_the_volume() {
-    let images = ["postgres:17", "nginx:1"].map(|name| (name, TestImage::Healthy));
-    let cluster = SimulatedCluster::start(3, &images).await;
-    let deployments = cluster.deployments("0.2");
-    shop().deploy(&*deployments, drop).await.unwrap();
-    assert_eq!(cluster.resolve("0.1", "web").await.len(), 3);
-    assert_eq!(cluster.resolve("0.1", "db").await.len(), 1);
-    assert_eq!(cluster.node("0.3").ingress()[0].port.number(), 8080);
+async fn the_router_reaches_each_customer_and_no_customer_reaches_another() {
+    let (cluster, paas) = start().await;
+    let router = paas.deployments.get("edge/router").await.unwrap();
+    for customer in ["shop", "blog"] {
+        paas.deploy(&name(customer), &app("app:1")).await.unwrap();
+        assert!(cluster.can_connect(
+            "edge-router-1",
+            &format!("web.{customer}.apps.internal:8080")
+        ));
+    }
+    assert_eq!(paas.deployments.get("edge/router").await.unwrap(), router);
+    assert_eq!(paas.list().await.unwrap(), ["blog", "shop"]);
 
-    App::remove(&*deployments, "shop").await.unwrap();
-    assert_eq!(deployments.list().await.unwrap(), []);
-    assert_eq!(deployments.volumes().await.unwrap()[0].name, "shop_data");
+    for destination in ["db:5432", "web:8080", "203.0.113.9:443"] {
+        assert!(
+            cluster.can_connect("shop-web-1", destination),
+            "{destination}"
+        );
+    }
+    for destination in [
+        "web.blog.apps.internal:8080",
+        "web.paas.apps.internal:8080",
+        "router:80",
+        "192.168.8.1:80",
+    ] {
+        assert!(
+            !cluster.can_connect("shop-web-1", destination),
+            "{destination}"
+        );
+    }
+    assert!(!cluster.can_connect("edge-router-1", "db:5432"));
+    let error = paas.deploy(&name("paas"), &app("app:1")).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidInput);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rollback_returns_the_web_service_and_the_worker() {
+    let (_cluster, paas) = start().await;
+    for image in ["app:1", "app:2"] {
+        paas.deploy(&name("shop"), &app(image)).await.unwrap();
+    }
+    paas.rollback(&name("shop")).await.unwrap();
+    for service in ["shop/web", "shop/worker"] {
+        assert_eq!(
+            paas.deployments.history(service).await.unwrap()[0].image,
+            "app:1"
+        );
+    }
+
+    let mut shell = paas.console(&name("shop")).await.unwrap();
+    shell
+        .input
+        .send(ExecInput::Data("echo hello; exit 3\n".into()))
+        .await
+        .unwrap();
+    assert!(
+        matches!(shell.output.recv().await, Some(ExecOutput::Output(own)) if own.bytes == "hello\n")
+    );
+    assert_eq!(shell.output.recv().await, Some(ExecOutput::Exited(3)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_uploaded_image_belongs_to_its_app_and_ends_with_it() {
+    let (_cluster, paas) = start().await;
+    let image = "shop.apps.internal/app";
+    paas.deployments
+        .upload_image(image, image_archive(1))
+        .await
+        .unwrap();
+    paas.deploy(&name("shop"), &app(image)).await.unwrap();
+    let thief = App {
+        database: None,
+        ..app(image)
+    };
+    let error = paas.deploy(&name("blog"), &thief).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::PermissionDenied);
+
+    paas.remove(&name("shop")).await.unwrap();
+    assert_eq!(paas.deployments.volumes().await.unwrap(), []);
+    let networks = paas.cluster.networks().await.unwrap();
+    assert_eq!(
+        Vec::from_iter(networks.keys()),
+        ["edge_default", "paas_default"]
+    );
+    let error = paas.deploy(&name("shop"), &thief).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_paas_keeps_working_after_the_loss_of_its_host() {
+    let (mut cluster, paas) = start().await;
+    let lost = paas.deployments.get("paas/web").await.unwrap().replicas[0].node;
+    let survivor = ["0.1", "0.2"]
+        .into_iter()
+        .find(|node| *node != lost.to_string())
+        .unwrap();
+    cluster.power_off(lost).await;
+    cluster.settle().await;
+
+    let server = cluster.deployments(survivor).get("paas/web").await.unwrap();
+    assert_eq!(server.running, 1);
+    let paas = paas_on(&cluster, server.replicas[0].node);
+    paas.deploy(&name("shop"), &app("app:1")).await.unwrap();
+    for router in ["edge-router-1", "edge-router-2"] {
+        assert!(cluster.can_connect(router, "web.paas.apps.internal:8080"));
+        assert!(cluster.can_connect(router, "web.shop.apps.internal:8080"));
+    }
 }
 
 #[tokio::test]
 async fn a_failed_migration_prevents_the_update() {
-    let mut deployments = MockDeployments::new();
+    let (mut deployments, mut cluster) = (MockDeployments::new(), MockClusterApi::new());
+    cluster.expect_put_record().returning(|_, _| Ok(()));
     deployments
         .expect_run()
         .once()
         .returning(|_| Ok(Operation::ended(Ok(3))));
     deployments.expect_apply().never();
+    let paas = Paas {
+        deployments: Arc::new(deployments),
+        cluster: Arc::new(cluster),
+    };
     let app = App {
         database: None,
-        ..shop()
+        ..app("app:1")
     };
-    let error = app.deploy(&deployments, drop).await.unwrap_err();
-    assert_eq!(error.to_string(), "the migration has exited with code 3");
+    let error = paas.deploy(&name("shop"), &app).await.unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .starts_with("the migration has exited with code 3")
+    );
 }
 
 #[test]
-fn a_misspelt_field_is_named() {
-    let error =
-        App::parse(&include_str!("../../shop.json").replace("replicas", "replica")).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::InvalidInput);
-    assert!(
-        error
-            .message_with_causes()
-            .contains("unknown field `replica`")
-    );
+fn the_paas_has_at_most_400_lines() {
+    let files = [
+        include_str!("../../src/paas.rs"),
+        include_str!("../../src/bin/tiny-paas.rs"),
+    ];
+    assert!(files.concat().lines().count() <= 400);
 }

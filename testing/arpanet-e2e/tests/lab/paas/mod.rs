@@ -3,10 +3,12 @@
 mod api_guide;
 mod conformance;
 mod engines;
+mod everyday_calls;
 mod rust_guide;
 mod scenario;
 mod schemathesis;
 mod tiny_paas;
+mod untrusted;
 
 use std::path::{Path, PathBuf};
 

@@ -7,8 +7,9 @@ use std::time::SystemTime;
 use ipnet::Ipv4Net;
 
 use super::local::{home_ports, service_name, unit};
-use super::table::{PortEntry, Request};
+use super::table::{PortEntry, PortTable, Request};
 use crate::cluster::node_view::NodeView;
+use crate::ingress::IngressInstance;
 use crate::ingress::{
     HostBinding, IngressPlan, IngressPort, LocalRecords, PortHolder, PublicPort, PublishedRecord,
     ServiceKey,
@@ -64,8 +65,19 @@ pub(super) fn build<'a>(requests: impl Iterator<Item = Request<'a>>) -> Publishe
 }
 
 impl PublishedEntry {
-    fn is_left_to_engine(&self) -> bool {
-        self.bound.len() == self.entry.status.instances.len()
+    /// Whether its engine serves the port alone. In a deploy that adds ingress for the port, the successor is only an instance of that.
+    fn is_left_to_engine(&self, table: &PortTable) -> bool {
+        let is_bound =
+            |own: &IngressInstance| self.bound.contains(&(own.node, own.container.clone()));
+        let mut entries = self.ingress(table).into_iter().chain([&self.entry]);
+        entries.all(|entry| entry.status.instances.iter().all(is_bound))
+    }
+
+    /// Returns the ingress that its service has for the same port.
+    fn ingress<'a>(&self, table: &'a PortTable) -> Option<&'a PortEntry> {
+        table
+            .get(&self.entry.status.port)
+            .filter(|it| it.service.matches(&self.entry.service))
     }
 }
 
@@ -122,7 +134,7 @@ impl NodeView {
             };
             for port in &all.ports {
                 let entry = state.published.get(&(all.home, port.public()));
-                if entry.is_some_and(|it| !it.is_left_to_engine()) {
+                if entry.is_some_and(|it| !it.is_left_to_engine(&state.table)) {
                     let ports = plan.local_instances.entry(record.ip).or_default();
                     ports.insert(IngressPort::from(*port));
                 }
@@ -130,11 +142,15 @@ impl NodeView {
         }
         let is_connected = |node| self.is_connected(node);
         for ((home, port), published) in &state.published {
-            if *home != node || published.is_left_to_engine() {
+            if *home != node || published.is_left_to_engine(&state.table) {
                 continue;
             }
-            let (ingress, mut host_ip) = (state.table.get(port), published.host_ip);
-            if ingress.is_some_and(|it| it.service.matches(&published.entry.service)) {
+            let mut host_ip = published.host_ip;
+            // While a deploy adds or removes the ingress of a port, the serving version can be the one without it.
+            let serves = |ingress: &PortEntry| {
+                ingress.has_passing_instance() || !published.entry.has_passing_instance()
+            };
+            if published.ingress(&state.table).is_some_and(serves) {
                 // Ingress selects the instances, and its label of the node still applies.
                 if !plan.addresses.contains(&Ipv4Net::default()) {
                     continue;

@@ -125,6 +125,10 @@ impl PortEntry {
         Some(entry)
     }
 
+    pub(super) fn has_passing_instance(&self) -> bool {
+        self.status.instances.iter().any(|it| it.state == Passing)
+    }
+
     /// Describes why another service does not get the port.
     pub(super) fn conflict(&self, other: &ServiceKey) -> Error {
         let (port, service) = (self.status.port, &self.status.service);

@@ -31,6 +31,7 @@ mod failures;
 mod files;
 mod global;
 mod groups;
+mod label_changes;
 mod load;
 mod local_projects;
 mod manual;

@@ -318,7 +318,8 @@ where
     F: Future<Output = Result<T>> + Send + 'static,
 {
     let (sender, mut updates) = mpsc::channel(QUEUED_EVENTS);
-    let call = call(sender.clone());
+
+    let call = Box::pin(call(sender.clone()));
     site.spawn(async move { sender.send(Update::End(explain(call).await)).await.is_ok() });
     Operation::new(stream::poll_fn(move |context| updates.poll_recv(context)))
 }

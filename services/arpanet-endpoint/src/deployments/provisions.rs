@@ -215,7 +215,7 @@ pub(super) async fn create(
     files: &[Upload],
     request: ContainerRequest,
 ) -> Result<Created> {
-    let created = creation::create(services, request).await?;
+    let created = Box::pin(creation::create(services, request)).await?;
     let (engine, id) = (&created.engine, created.container.id());
     for upload in files {
         let Err(error) = uploads::send(engine, id, upload).await else {

@@ -128,7 +128,7 @@ async fn place_and_create(
         survey.plan(&mut creations, &key)?
     };
     let target = survey.nodes.live_engine(plan.placed.node)?;
-    let attempt = || apply(services, survey, &plan, lease);
+    let attempt = || Box::pin(apply(services, survey, &plan, lease));
     // A prune can remove a replacement before its protection has begun.
     let created = match plan.is_kept {
         true => retry_if_missing(attempt).await,

@@ -140,7 +140,11 @@ impl Site {
 
     /// Runs a task until it ends, or the endpoint stops.
     pub(crate) fn spawn(&self, task: impl Future<Output: Send> + Send + 'static) {
-        let task = self.stopped.clone().run_until_cancelled_owned(task);
+        // Without optimization, each future around a large task would have several copies of it on the stack.
+        let task = self
+            .stopped
+            .clone()
+            .run_until_cancelled_owned(Box::pin(task));
         let task = async move { drop(task.await) };
         self.tasks.spawn_on(task.boxed(), &self.runtime);
     }

@@ -133,9 +133,9 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// Returns all services, sorted by name. Services of Compose are included.
     async fn list(&self) -> Result<Vec<Deployment>>;
 
-    /// Returns the output of all replicas and of running commands. With `follow`, it includes later replicas, and ends when the service is removed.
+    /// Returns the output of all replicas. With `follow`, it includes later replicas, and ends when the service is removed.
     ///
-    /// `tail` counts for each replica. The lines of one replica are in order. Dropping the stream ends it.
+    /// A running command counts as a replica. `tail` counts for each replica. The lines of one replica are in order. Dropping the stream ends it.
     ///
     /// # Errors
     /// [`NotFound`](crate::ErrorKind::NotFound) if the service has no containers.
@@ -224,7 +224,7 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// Same as [`run`](Self::run), with standard input, and with a terminal of this size in columns and rows.
     ///
     /// Dropping both channels kills the command. After its timeout, it has the exit code of its stop. If the connection to its node is lost,
-    /// the output ends without an exit code.
+    /// the output ends without an exit code. With a terminal, the end of the input also ends the output.
     ///
     /// # Errors
     /// Those of the operation of [`run`](Self::run), up to the command's start.
@@ -263,6 +263,7 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// Stops and removes the replicas and commands of a service. Its volumes stay unless `with_volumes` is set. A second call does nothing.
     ///
     /// The containers of an unreachable node are removed when it returns. The removal continues if the call is cancelled.
+    /// If the project has no further service, its network and its [images](Self::upload_image) are removed, too.
     ///
     /// # Errors
     /// [`Conflict`](crate::ErrorKind::Conflict) if the service belongs to Compose, or is moving with its volumes.

@@ -59,7 +59,8 @@ pub struct CommandRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[setters(generate)]
     pub credentials: Option<RegistryCredentials>,
-    /// The time after its start at which the command is stopped. Without it, the command can run for ever.
+    /// The time after its start at which the command gets its stop signal, and then has the `stop_grace` of its spec to exit.
+    /// Without it, the command can run for ever.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[setters(generate)]
     #[serde(deserialize_with = "time_format::duration")]

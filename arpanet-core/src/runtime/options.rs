@@ -16,6 +16,20 @@ const MIN_OPEN_FILES: u32 = 64;
 /// The default of the kernel's `fs.nr_open`.
 const MAX_OPEN_FILES: u32 = 1 << 20;
 
+const CAPABILITIES: &str = "ALL AUDIT_CONTROL AUDIT_READ AUDIT_WRITE BLOCK_SUSPEND BPF CHECKPOINT_RESTORE CHOWN DAC_OVERRIDE DAC_READ_SEARCH
+    FOWNER FSETID IPC_LOCK IPC_OWNER KILL LEASE LINUX_IMMUTABLE MAC_ADMIN MAC_OVERRIDE MKNOD NET_ADMIN NET_BIND_SERVICE NET_BROADCAST NET_RAW
+    PERFMON SETFCAP SETGID SETPCAP SETUID SYSLOG SYS_ADMIN SYS_BOOT SYS_CHROOT SYS_MODULE SYS_NICE SYS_PACCT SYS_PTRACE SYS_RAWIO SYS_RESOURCE
+    SYS_TIME SYS_TTY_CONFIG WAKE_ALARM";
+/// The signals with which programs are stopped. Any other one needs its number.
+const SIGNALS: &str =
+    "ABRT ALRM HUP INT KILL PIPE PWR QUIT RTMIN+3 RTMIN+4 TERM TSTP USR1 USR2 WINCH";
+
+fn is_signal(text: &str) -> bool {
+    let name = text.to_ascii_uppercase();
+    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    matches!(text.parse(), Ok(1..=64_u8)) || SIGNALS.split(' ').any(|known| known == name)
+}
+
 /// Returns the name of a capability as engines write it, such as `NET_ADMIN` for `cap_net_admin`.
 pub(crate) fn capability_name(text: &str) -> String {
     let name = text.to_ascii_uppercase();
@@ -77,18 +91,35 @@ impl ContainerSpec {
         let invalid = |message: String, hint: &str| {
             Err(Error::new(ErrorKind::InvalidInput, message).with_hint(hint))
         };
-        let is_word = |text: &str, others: &[u8]| {
-            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || others.contains(&byte);
-            (1..=32).contains(&text.len()) && text.bytes().all(is_allowed)
+        let is_known = |name: &&String| {
+            CAPABILITIES
+                .split_whitespace()
+                .any(|known| known == capability_name(name))
         };
-        let mut capabilities = self.cap_add.iter().chain(&self.cap_drop);
-        if let Some(name) = capabilities.find(|name| !is_word(name, b"_")) {
-            let message = format!("{name:?} in cap_add or cap_drop is not a capability");
-            return invalid(message, "list each one by itself, as in [\"NET_ADMIN\"]");
+        if let Some(name) = self
+            .cap_add
+            .iter()
+            .chain(&self.cap_drop)
+            .find(|name| !is_known(name))
+        {
+            let message = format!(
+                "{:?} in cap_add or cap_drop is not a capability",
+                Error::sanitize(name)
+            );
+            return invalid(
+                message,
+                "use the names of capabilities(7), as in [\"NET_ADMIN\"]",
+            );
         }
-        if let Some(signal) = self.stop_signal.as_ref().filter(|own| !is_word(own, b"+-")) {
-            let message = format!("the stop_signal {signal:?} is not a signal");
-            return invalid(message, "use a name such as SIGQUIT");
+        if let Some(signal) = self.stop_signal.as_ref().filter(|own| !is_signal(own)) {
+            let message = format!(
+                "the stop_signal {:?} is not a signal",
+                Error::sanitize(signal)
+            );
+            return invalid(
+                message,
+                "use a name such as SIGQUIT, or a number from 1 to 64",
+            );
         }
         for (path, bytes) in &self.tmpfs {
             if !path.starts_with('/') || path.trim_matches('/').is_empty() || *bytes == 0 {

@@ -76,9 +76,8 @@ fn rejection_error(status: StatusCode, reason: String) -> Error {
         ),
         _ => (ErrorKind::InvalidInput, "the request is invalid"),
     };
-    let error = Error::new(kind, message).with_hint(
-        "/v1/openapi.json describes all requests; do the agent and this program have the same version?",
-    );
+    let error = Error::new(kind, message)
+        .with_hint("/v1/openapi.json has the routes and the parameters of this agent's version");
     match reason.is_empty() {
         true => error,
         false => error.with_source(reason),

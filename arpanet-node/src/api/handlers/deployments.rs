@@ -47,6 +47,9 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for WithSpec<T> {
                 "the spec exceeds the limit of 1 MiB",
             )
             .with_hint("put large files into the image"),
+            StatusCode::UNSUPPORTED_MEDIA_TYPE => {
+                invalid_request(&mistake, "add that header; with curl, use --json")
+            }
             _ => invalid_request(
                 &mistake,
                 r#"/v1/openapi.json has all fields; a duration is "30s", and a probe is "http:/health", "tcp:5432" or "cmd:COMMAND""#,
@@ -117,7 +120,20 @@ impl Input for RollbackBody {
 }
 
 fn invalid_request(mistake: &str, hint: &str) -> Error {
-    let message = format!("the request is invalid: {}", Error::sanitize(mistake));
+    // The list of the valid fields is longer than a sanitized text can be, so only the caller's part is cut.
+    let (input, expected) = mistake
+        .rsplit_once(", expected one of")
+        .unwrap_or((mistake, ""));
+    let expected = Vec::from_iter(expected.split(',').take(64).map(Error::sanitize)).join(", ");
+    let separator = if expected.is_empty() {
+        ""
+    } else {
+        ", expected one of "
+    };
+    let message = format!(
+        "the request is invalid: {}{separator}{expected}",
+        Error::sanitize(input)
+    );
     Error::new(ErrorKind::InvalidInput, message).with_hint(hint)
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use arpanet_core::deployment::{Applied, ApplyEvent, ApplyRequest, ApplyStage, Operation, Update};
+use arpanet_core::network::Destination;
 use arpanet_core::runtime::RegistryCredentials;
 use arpanet_core::{Error, ErrorKind, Result};
 use serde_json::json;
@@ -117,7 +118,8 @@ async fn run(
         revision,
         image,
     };
-    let warnings = warn_about_volumes(&site, valid);
+    let mut warnings = warn_about_volumes(&site, valid);
+    warnings.extend(warn_about_egress(&site, valid));
     let mut applied = match &turn {
         Some(turn) => rollout.run(turn).await?,
         None => rollout.preview().await?,
@@ -137,6 +139,19 @@ pub(super) async fn warn_after_rollout(services: &Services, valid: &ValidSpec) -
         protection::wait(&services.inventories, valid).await,
     ]
     .concat()
+}
+
+fn warn_about_egress(site: &Site, valid: &ValidSpec) -> Option<String> {
+    let mut hosts = site.cluster.host_addresses().into_iter();
+    let host = hosts.find(|ip| {
+        valid
+            .spec
+            .egress
+            .contains(&Destination::Addresses((*ip).into()))
+    })?;
+    Some(format!(
+        "{host} in egress has no effect, because it is a host of the cluster; add a port, as in {host}:5432"
+    ))
 }
 
 fn warn_about_volumes(site: &Site, valid: &ValidSpec) -> Vec<String> {

@@ -88,9 +88,8 @@ pub(super) async fn begin_interactive(
         has_started,
     };
     site.spawn(async move {
-        let result = command
-            .with_container(|created| session.run(services, created))
-            .await;
+        let result =
+            Box::pin(command.with_container(|created| session.run(services, created))).await;
         if let Ok(code) = result {
             let _ = output.send(ExecOutput::Exited(code)).await;
         }
@@ -118,9 +117,9 @@ impl Command {
         provisions::check_networks(&services.site, &valid)?;
         let name = format!("{}run-{:08x}", valid.prefix(), rand::random::<u32>());
         let mut settings = valid.command(&request.command);
-        // An empty value hides that of the image.
-        let seconds = request.timeout.map(|time| time.as_secs().to_string());
-        settings.set_label(labels::TIMEOUT, seconds.unwrap_or_default());
+        if let Some(time) = request.timeout {
+            settings.set_label(labels::TIMEOUT, time.as_secs());
+        }
         Ok(Self {
             creation: ContainerRequest::new(&name, settings, Parameters::default())?,
             credentials: request.credentials,
@@ -175,8 +174,19 @@ async fn start(services: &Services, created: &Created) -> Result<()> {
     let (engine, id) = (&created.engine, created.container.id());
     let inspected = engine.inspect(id).await?;
     let command = Inspected::new(&services.inventories, engine, &inspected);
-    command.start(&[], &Parameters::default()).await?;
-    Ok(())
+    let Err(error) = command.start(&[], &Parameters::default()).await else {
+        return Ok(());
+    };
+    // The engine's message has the causes of four further programs before this one.
+    let Some((_, cause)) = error.message.split_once("exec: ") else {
+        return Err(error.into());
+    };
+    let message = format!(
+        "the command cannot start: {}",
+        cause.replace(": unknown", "")
+    );
+    Err(Error::new(ErrorKind::InvalidInput, message)
+        .with_hint("check command and container.entrypoint; each argument is an item of its own"))
 }
 
 /// Returns the exit code, and whether the command was stopped at its time limit.

@@ -27,8 +27,8 @@ const REPLACEMENTS: [(&str, &str); 9] = [
         "change nodes in the spec, or set labels with PATCH /v1/nodes/NODE/labels",
     ),
     (
-        "label arpanet.node",
-        "change nodes in the spec; GET /v1/nodes lists their names and labels",
+        "arpanet2 nodes",
+        "check nodes, millicpus and memory_bytes in the spec; GET /v1/nodes lists what each node has",
     ),
     (
         "arpanet2 forget",

@@ -101,6 +101,9 @@ pub(super) async fn past_logs(
     let request = ReadPastLogs::with(service.to_string(), revision);
     let answers = services.site.nodes().ask_each(request).await?;
     let mut logs = Vec::from_iter(answers.found.into_iter().flat_map(|(_, logs)| logs));
+    // The nodes delete the logs of a removed service only later, and another customer can have got its name meanwhile.
+    let removed_at = services.inventories.desired(service).versions.removed_at;
+    logs.retain(|log| version != PastVersion::Failed || log.placed_at >= removed_at);
     logs.sort_by_key(|log| log.placed_at);
     let Some(latest) = logs.last().map(|log| log.revision.clone()) else {
         let subject = format!("the {version} version of {service}");

@@ -16,6 +16,7 @@ use arpanet_core::runtime::{PullPolicy, PullRequest, RegistryCredentials};
 use arpanet_core::{Error, ErrorKind, Result};
 
 use super::spec::ValidSpec;
+use super::state;
 use crate::docker::labels;
 use crate::error::Fault;
 use crate::images::local::untag;
@@ -148,8 +149,11 @@ async fn check_access(
     Err(refuse(valid, kind, &cause).with_hint(hint))
 }
 
-/// Removes the images of a project from all reachable nodes.
-pub(super) async fn remove_all(services: &Services, project: &str) {
+/// Removes the images of a project from all reachable nodes, unless it has a service.
+pub(super) async fn release(services: &Services, project: &str) {
+    if state::projects(&services.inventories).contains(project) {
+        return;
+    }
     let (nodes, Ok(tags)) = (
         services.site.nodes(),
         ClusterTags::read(&services.images).await,

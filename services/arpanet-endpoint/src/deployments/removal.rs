@@ -6,7 +6,7 @@ use std::sync::Arc;
 use arpanet_core::deployment::ServiceRemoval;
 use futures_util::future::join_all;
 
-use super::{check_not_composed, images, provisions, state};
+use super::{check_not_composed, images, provisions};
 use crate::decisions::ownership::is_foreign;
 use crate::docker::{Container, Labels, labels};
 use crate::error::{Fault, Optional, Result};
@@ -57,8 +57,10 @@ pub(super) async fn remove(
         return Err(hidden.unreachable());
     }
     // This comes first, so that no node repairs what the further steps remove.
+    // A first deploy that has failed leaves only a state without replicas, and its log.
+    let has_state = inventories.all_desired().contains_key(&service.to_string());
     let remove = |desired: &mut DesiredState| {
-        if desired.exists() || !members.is_empty() {
+        if has_state || !members.is_empty() {
             desired.remove();
         }
     };
@@ -118,9 +120,7 @@ pub(super) async fn remove(
         }
     }
     provisions::release_network(&services, project).await;
-    if !report.removed.is_empty() || !report.pending.is_empty() {
-        release_project(&services, project).await;
-    }
+    images::release(&services, project).await;
     let pending = copies.extract_if(.., |(node, _)| node.engine.is_none());
     report.pending.extend(pending.map(|(_, copy)| copy.name.0));
     report
@@ -128,13 +128,6 @@ pub(super) async fn remove(
         .extend(copies.into_iter().map(|(_, copy)| copy.name.0));
     report.removed.sort();
     Ok(report)
-}
-
-/// Removes the images of a project if it has no further service.
-async fn release_project(services: &Services, project: &str) {
-    if !state::projects(&services.inventories).contains(project) {
-        images::remove_all(services, project).await;
-    }
 }
 
 /// `with_volumes` concerns the anonymous ones.

@@ -14,7 +14,7 @@ use arpanet_core::{Error, ErrorKind, NodeAddr, Result, label};
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep};
 
-use super::{Events, check_not_composed, provisions, state};
+use super::{Events, check_not_composed, images, provisions, state};
 use crate::decisions::creation::Plan;
 use crate::decisions::replicas::{Differences, Goal};
 use crate::decisions::steps::{Action, Situation};
@@ -64,7 +64,11 @@ impl Rollout {
             Some(deployment) => applied.deployment = deployment,
             None if self.is_applied() => {
                 let project = self.service.project().unwrap_or_default();
-                provisions::release_network(&self.services, project).await
+                provisions::release_network(&self.services, project).await;
+                // After a failed first deploy, the next attempt needs the uploaded image.
+                if result.is_ok() && !applied.changes.is_empty() {
+                    images::release(&self.services, project).await;
+                }
             }
             None => {}
         }

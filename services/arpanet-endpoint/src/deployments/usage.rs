@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{exists, missing, state};
 use crate::model::{ContainerSummary, ServiceId};
 use crate::services::Services;
-use crate::transport::{Engine, Request};
+use crate::transport::Engine;
 
 pub(super) async fn measure(services: &Services, service: &ServiceId) -> Result<Vec<ReplicaUsage>> {
     let (nodes, mut measurements) = (services.site.nodes(), Vec::new());
@@ -29,8 +29,7 @@ pub(super) async fn measure(services: &Services, service: &ServiceId) -> Result<
 
 /// Returns `None` if the container has ended, or its engine does not respond.
 async fn measure_one(engine: &Engine, known: &ContainerSummary) -> Option<ReplicaUsage> {
-    let request = Request::get(format!("/containers/{}/stats", known.id)).param("stream", false);
-    let stats = engine.unless_frozen(engine.json(request)).await.ok()?;
+    let stats = engine.stats(&known.id).await.ok()?;
     let name = known.name.to_string();
     Some(ReplicaUsage::new(
         name,

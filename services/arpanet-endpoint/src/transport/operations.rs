@@ -236,6 +236,13 @@ impl Engine {
         self.within(FILES_TIMEOUT, removal).await.map(drop)
     }
 
+    /// Returns two samples of what a container uses, which the engine takes a second apart.
+    pub(crate) async fn stats(&self, container: &str) -> Result<Value> {
+        let request = Request::get(format!("/containers/{container}/stats"));
+        self.unless_frozen(self.json(request.param("stream", false)))
+            .await
+    }
+
     /// Waits until a container has ended, and returns its exit code.
     pub(crate) async fn wait(&self, container: &str) -> Result<i32> {
         let result = self.json(action(container, "wait")).await?;

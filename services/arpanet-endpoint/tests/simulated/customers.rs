@@ -1,8 +1,9 @@
 //! Untrusted services, and the router to which they are open.
 
-use arpanet_core::deployment::{ApplyRequest, CommandRequest, ServiceSpec};
+use arpanet_core::deployment::{ApplyRequest, CommandRequest, PastVersion, ServiceSpec};
 use arpanet_core::runtime::{ContainerSpec, RegistryCredentials};
 use arpanet_core::{Error, ErrorKind};
+use arpanet_testkit::simulation::image_archive;
 use serde_json::{Value, json};
 
 use crate::cluster::{SimulatedCluster, wait};
@@ -128,6 +129,8 @@ async fn a_spec_that_cannot_work_is_refused_with_its_field() {
         ),
         (json!({}), json!({"ingress": ["22:8000"]}), "ingress"),
         (json!({}), json!({"workdir": "app"}), "workdir"),
+        (json!({}), json!({"stop_signal": "FOO"}), "stop_signal"),
+        (json!({}), json!({"cap_add": ["NET_ADMN"]}), "cap_add"),
         (json!({}), json!({"swap_bytes": 0}), "swap_bytes"),
         (json!({}), json!({"tmpfs": {"tmp": 1}}), "tmpfs"),
         (json!({}), json!({"max_processes": 0}), "max_processes"),
@@ -268,4 +271,43 @@ async fn the_network_of_a_router_ends_with_its_last_user() {
     cluster.api(0).remove("shop/web", false).await.unwrap();
     wait(70).await;
     assert!(networks().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_project_without_replicas_ends_with_its_images_and_logs() {
+    let cluster = SimulatedCluster::with_images().await;
+    let (api, image) = (cluster.api(0), "shop.apps.internal/web");
+    let has_image = || {
+        cluster.hosts[0]
+            .engine
+            .state()
+            .images
+            .values()
+            .any(|own| own["RepoTags"].to_string().contains(image))
+    };
+    let web = untrusted("shop/web", ContainerSpec::image(image)).nodes("0.1");
+    api.upload_image(image, image_archive(1)).await.unwrap();
+    cluster.apply(0, &web).await.unwrap();
+    cluster.apply(0, &web.replicas(0)).await.unwrap();
+    assert!(!has_image());
+
+    api.upload_image(image, image_archive(1)).await.unwrap();
+    cluster
+        .apply(0, &untrusted("shop/web", ContainerSpec::image("crashing")))
+        .await
+        .unwrap_err();
+    assert!(has_image() && api.past_logs("shop/web", PastVersion::Failed).await.is_ok());
+    api.remove("shop/web", false).await.unwrap();
+    assert!(!has_image());
+    cluster
+        .apply(1, &untrusted("shop/web", healthy()))
+        .await
+        .unwrap();
+    assert_eq!(
+        api.past_logs("shop/web", PastVersion::Failed)
+            .await
+            .unwrap_err()
+            .kind(),
+        ErrorKind::NotFound
+    );
 }

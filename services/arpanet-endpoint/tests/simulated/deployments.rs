@@ -380,7 +380,7 @@ async fn services_of_compose_are_listed_and_do_not_change() {
         api.remove("shop/web", true).await.unwrap_err(),
     ] {
         assert_eq!(error.kind(), ErrorKind::Conflict);
-        assert!(error.hint().unwrap().contains("docker compose"));
+        assert!(error.hint().unwrap().contains("Compose"));
     }
     assert_eq!(api.list().await.unwrap(), listed);
 }

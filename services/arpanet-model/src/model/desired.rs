@@ -56,7 +56,7 @@ pub enum RunState {
 pub struct Versions {
     pub generation: u64,
     /// The generation at which the history has last begun anew.
-    removed_at: u64,
+    pub removed_at: u64,
     /// Whether `apply` manages the service, and not Compose.
     #[serde(skip_serializing_if = "is_default")]
     pub is_applied: bool,

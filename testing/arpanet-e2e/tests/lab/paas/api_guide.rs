@@ -26,7 +26,9 @@ fn curl_and_python_deploy_without_a_failed_request() {
         "\"zone\":\"a\"",
         "\"name\":\"web1\"",
         "\"result\":0",
-        "\"removed\":[\"blog-web-1\",\"blog-web-2\"]",
+        "\"removed\":[\"blog-web-1\",\"blog-web-2\",\"blog-web-3\"]",
+        "\"millicpus\"",
+        "\"removed\":[\"acme-web-1\"]",
     ];
     assert_contains(&output, &expected);
     assert_eq!(lab.docker("node2", "ps -aq"), "");
@@ -34,7 +36,10 @@ fn curl_and_python_deploy_without_a_failed_request() {
     let misspelt = r#"agent --json '{"spec": {"replica": 2}}' http://agent/v1/deployments || true"#;
     assert_contains(
         &run(&[misspelt]),
-        &["the request is invalid: spec.replica: unknown field"],
+        &[
+            "the request is invalid: spec.replica: unknown field",
+            "`open_to`",
+        ],
     );
 
     run(&shell_blocks(PAGE, "generate"));

@@ -145,6 +145,15 @@ fn all_calls_work_for_another_node_with_the_classic_image_store() {
             .run_interactive(&command("read line; stty size; exit $line"), Some((99, 33)))
             .await;
         assert_contains(&converse(terminal, "6\n").await, &["33 99", "Exited(6)"]);
+        let mut missing = command("nope");
+        missing.spec.container.entrypoint = Some(Vec::new());
+        // With `init`, that program would report the missing one, and exit with 127.
+        missing.spec.container.init = Some(false);
+        let error = api.run_interactive(&missing, None).await.unwrap_err();
+        assert!(
+            error.to_string().starts_with("the command cannot start"),
+            "{error}"
+        );
         let endless = command("trap exit QUIT; sleep 600 & wait");
         drop(api.run_interactive(&endless, None).await.unwrap());
         let limited = api

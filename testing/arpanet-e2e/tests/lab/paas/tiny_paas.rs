@@ -159,7 +159,6 @@ fn serves_two_customers_on_one_port_and_survives_the_loss_of_its_host() {
         "{failures:?}"
     );
     assert_eq!(routers(), first_routers);
-    println!("{} requests have succeeded", responses.lines().count());
 
     assert_contains(
         &call(&lab, "node1", "/blog/logs/worker", ""),

@@ -44,14 +44,14 @@ fn replicas_return_after_a_crash_of_their_engine_unless_they_were_stopped() {
         [true, false]
     );
 
-    lab.docker("node1", "stop shop-web-2");
+    lab.docker("node1", &format!("{ENDPOINT} stop shop-web-2"));
     let running = || lab.docker("node1", "ps -f name=shop --format {{.Names}}");
     lab.kill_docker("node1");
     lab.start_docker("node1");
     wait_for_eq("shop-web-1", running);
     wait_for_success(|| lab.try_arpanet2("node1", "status --check"));
 
-    lab.docker("node1", "stop shop-web-1");
+    lab.docker("node1", &format!("{ENDPOINT} stop shop-web-1"));
     lab.reboot("node1");
     wait_for_success(|| lab.try_docker("node1", &format!("{ENDPOINT} ps")));
     check_for(Duration::from_secs(3), || assert_eq!(running(), ""));

@@ -217,24 +217,35 @@ async fn syncs_once_for_many_changes_and_never_for_their_undo() {
     assert!(model.rules().is_empty());
 }
 
-#[tokio::test]
-async fn stays_consistent_when_apply_is_cancelled() {
-    let model = ModelHost::new();
-    let log = model.open_log("boot");
-    let changes = [1, 2].map(add_rule);
-    let mut apply = Box::pin(log.apply(changes[0].clone()));
-    // Polls until the write has started.
-    assert!(futures_util::poll!(&mut apply).is_pending());
-    drop(apply);
-    assert!(model.rules().is_empty());
-    // The change is in the log but not applied. Applying it now must not add another record.
-    log.apply_all(changes.clone()).await.unwrap();
-    assert_eq!(log.active_changes().await, changes);
-    drop(log);
-    let log = model.open_log("boot");
-    assert_eq!(log.active_changes().await, changes);
-    log.undo_all().await.unwrap();
-    assert!(model.rules().is_empty());
+#[test]
+fn stays_consistent_when_apply_is_cancelled() {
+    // With one blocking thread, a write cannot end before the cancellation, and has dropped the log's file before the next write starts.
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime
+        .max_blocking_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
+    let (unblock, blocked) = std::sync::mpsc::channel::<()>();
+    runtime.spawn_blocking(move || blocked.recv());
+    runtime.block_on(async {
+        let model = ModelHost::new();
+        let log = model.open_log("boot");
+        let changes = [1, 2].map(add_rule);
+        let mut apply = Box::pin(log.apply(changes[0].clone()));
+        // Polls until the write has been queued.
+        assert!(futures_util::poll!(&mut apply).is_pending());
+        drop((apply, unblock));
+        assert!(model.rules().is_empty());
+        // The change is in the log but not applied. Applying it now must not add another record.
+        log.apply_all(changes.clone()).await.unwrap();
+        assert_eq!(log.active_changes().await, changes);
+        drop(log);
+        let log = model.open_log("boot");
+        assert_eq!(log.active_changes().await, changes);
+        log.undo_all().await.unwrap();
+        assert!(model.rules().is_empty());
+    });
 }
 
 #[tokio::test]

@@ -12,9 +12,14 @@ use rtnetlink::sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 /// Size of `struct nlmsghdr` and `struct nfgenmsg`.
 const HEADER_BYTES: usize = 20;
 /// Size of `struct nfgenmsg`.
-const FAMILY_HEADER_BYTES: usize = 4;
+pub(crate) const FAMILY_HEADER_BYTES: usize = 4;
 /// Largest request that certainly fits into a socket's default buffer, in bytes.
 const DEFAULT_BUFFER_BYTES: usize = 128 << 10;
+
+/// Returns the type in the header of a message of nftables, such as `NFT_MSG_NEWRULE`.
+pub(crate) const fn nftables_type(message: libc::c_int) -> u16 {
+    (libc::NFNL_SUBSYS_NFTABLES << 8 | message) as u16
+}
 
 /// Encoded netlink attributes.
 #[derive(Default)]

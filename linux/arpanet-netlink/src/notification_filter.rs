@@ -5,22 +5,14 @@ use std::ffi::CStr;
 use bytes::BytesMut;
 use rtnetlink::packet_core::NetlinkBuffer;
 
-use crate::netfilter::find;
-use crate::route_codec::take_link;
+use crate::netfilter::{FAMILY_HEADER_BYTES, find, nftables_type};
+use crate::route_codec::{LINK_HEADER_BYTES, take_link};
 
-/// Size of `struct ifinfomsg`.
-const LINK_HEADER_BYTES: usize = 16;
-/// Size of `struct nfgenmsg`.
-const RULE_HEADER_BYTES: usize = 4;
 const NFTA_RULE_TABLE: u16 = 1;
 const NEW_RULE: u16 = nftables_type(libc::NFT_MSG_NEWRULE);
 const DELETED_RULE: u16 = nftables_type(libc::NFT_MSG_DELRULE);
 /// Follows the changes of each transaction.
 const NEW_GENERATION: u16 = nftables_type(libc::NFT_MSG_NEWGEN);
-
-const fn nftables_type(message: libc::c_int) -> u16 {
-    (libc::NFNL_SUBSYS_NFTABLES << 8 | message) as u16
-}
 
 pub(crate) struct NotificationFilter {
     is_ignored: fn(&str) -> bool,
@@ -58,7 +50,7 @@ impl NotificationFilter {
     fn ignores(&self, message_type: u16, payload: &[u8]) -> bool {
         let (header_bytes, attribute) = match message_type {
             libc::RTM_NEWLINK | libc::RTM_DELLINK => (LINK_HEADER_BYTES, libc::IFLA_IFNAME),
-            NEW_RULE | DELETED_RULE => (RULE_HEADER_BYTES, NFTA_RULE_TABLE),
+            NEW_RULE | DELETED_RULE => (FAMILY_HEADER_BYTES, NFTA_RULE_TABLE),
             other => return other == NEW_GENERATION,
         };
         let name = || {

@@ -13,8 +13,10 @@ use rtnetlink::proto::{NetlinkCodec, NetlinkMessageCodec};
 
 use crate::netfilter::{attributes, find};
 
+/// Size of `struct ifinfomsg`.
+pub(crate) const LINK_HEADER_BYTES: usize = 16;
 /// Size of `struct nlmsghdr` and `struct ifinfomsg`.
-const HEADER_BYTES: usize = 32;
+const HEADER_BYTES: usize = 16 + LINK_HEADER_BYTES;
 /// Of `IFLA_LINKINFO`, only the kind is kept.
 const READ_ATTRIBUTES: [u16; 8] = [
     libc::IFLA_ADDRESS,

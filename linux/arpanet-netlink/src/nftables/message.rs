@@ -185,7 +185,7 @@ impl Transaction {
 fn request(family: i32, command: i32, flags: u16, body: &Attributes) -> Vec<u8> {
     netfilter::message_for(
         family,
-        libc::NFNL_SUBSYS_NFTABLES << 8 | command,
+        netfilter::nftables_type(command).into(),
         flags,
         body,
     )

@@ -83,12 +83,12 @@ class SelectTests(unittest.TestCase):
         crates = ["arpanet-core/src", "linux/arpanet-router/src", "services/*/src/*"]
         paths = git("grep", "-lE", DEPLOY_NAMES, "--", *crates).splitlines()
         paths += [
-            "arpanet-core/src/application.rs",
-            "arpanet-core/src/cluster/handover.rs",
-            "arpanet-core/src/cluster/ipam/preferences.rs",
-            "arpanet-core/src/cluster/reconcile/redirects.rs",
-            "arpanet-core/src/relocation.rs",
-            "arpanet-core/src/replacement.rs",
+            "arpanet-core/src/deployments/application.rs",
+            "arpanet-core/src/cluster/plumbing/traffic.rs",
+            "arpanet-core/src/cluster/claims/restarts.rs",
+            "arpanet-core/src/cluster/traffic/redirects.rs",
+            "arpanet-core/src/deployments/relocation.rs",
+            "arpanet-core/src/addresses/conventions.rs",
             "linux/arpanet-router/src/redirects.rs",
         ]
         for path in paths:

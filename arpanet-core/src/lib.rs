@@ -1,46 +1,51 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-pub mod addr;
-pub mod admission;
-pub mod application;
-pub mod blocking;
-pub mod claim;
-pub mod cluster;
-pub mod cluster_api;
-pub mod constraint;
-pub mod deployment;
-pub mod discovery;
-mod error;
-#[doc(hidden)]
-pub mod frame;
-#[cfg(any(test, fuzzing))]
-pub mod fuzzing;
-pub mod health;
-pub mod ingress;
-pub mod kv;
-pub mod label;
-#[cfg(feature = "mock")]
-pub mod mock;
-pub mod name;
-pub mod network;
-pub mod overlay;
-mod port;
-pub mod random;
-pub mod relocation;
-mod renamed;
-pub mod replacement;
-pub mod roster;
-pub mod runtime;
-#[cfg(feature = "schema")]
-mod schema;
-pub mod task;
-mod time_format;
-pub mod transport;
-#[doc(hidden)]
-pub mod unstructured;
-pub mod watch;
+// Each directory uses only those before it in this list. `tests/integration/layers.rs` checks that.
+mod support;
+
+mod addresses;
+
+mod membership;
+
+mod layers;
+
+mod deployments;
+
 pub mod why;
+
+pub mod cluster;
+
+mod features;
+
+mod renamed;
+
+// The directories are no part of the public paths.
+#[doc(hidden)]
+pub use self::addresses::conventions;
+use self::addresses::port;
+#[doc(inline)]
+pub use self::addresses::{addr, claim, ingress, name, network};
+#[doc(inline)]
+pub use self::deployments::{application, cluster_api, constraint, deployment, relocation};
+#[cfg(any(test, fuzzing))]
+pub use self::features::fuzzing;
+#[cfg(feature = "mock")]
+#[doc(inline)]
+pub use self::features::mock;
+#[doc(inline)]
+pub use self::layers::{discovery, health, kv, label, overlay, runtime, transport};
+#[doc(inline)]
+pub use self::membership::{admission, roster};
+#[doc(hidden)]
+#[allow(deprecated)]
+#[deprecated = "these names belong to the cluster endpoint"]
+pub use self::renamed::replacement;
+use self::support::time_format;
+#[doc(inline)]
+pub use self::support::{blocking, random, task, watch};
+#[doc(hidden)]
+pub use self::support::{frame, unstructured};
 
 #[doc(inline)]
 pub use self::addr::{AppAddr, AppNet, NodeAddr, SystemSubnet};
@@ -54,7 +59,7 @@ pub use self::cluster_api::ClusterApi;
 pub use self::deployment::Deployments;
 #[doc(inline)]
 pub use self::discovery::Discovery;
-pub use self::error::{Error, ErrorKind, Result};
+
 #[doc(inline)]
 pub use self::health::Prober;
 #[doc(inline)]
@@ -72,5 +77,6 @@ pub use self::renamed::{addr::Plane, transport::Datagrams};
 pub use self::roster::{Roster, RosterEntry};
 #[doc(inline)]
 pub use self::runtime::Runtime;
+pub use self::support::error::{Error, ErrorKind, Result};
 #[doc(inline)]
 pub use self::transport::DatagramTransport;

@@ -1,22 +1,30 @@
-//! The names of the first release, as hidden and deprecated aliases. `docs/reference/first-release.md` lists what no alias can restore.
+//! The names of earlier releases, as hidden and deprecated aliases.
+//! `docs/reference/first-release.md` lists what no alias can restore.
 //!
 //! Each public module re-exports the module of the same name in this file.
 
 #![allow(deprecated)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::ser::{Serialize, SerializeStruct, Serializer};
+use tokio::sync::broadcast;
 
 use crate::admission::{ClusterKey, Membership, PasswordVerifier};
-use crate::cluster::{CatalogSnapshot, ClusterBuilder, RemovalReport, Subsystem, SubsystemContext};
+use crate::application::Applications;
+use crate::cluster::{
+    AddressPreference, CatalogSnapshot, ClusterBuilder, RemovalReport, Subsystem, SubsystemContext,
+};
 use crate::discovery::{DiscoveryCapabilities, Member, WriteResult};
 use crate::health::{ContainerHealth, HttpResponse};
 use crate::label::LabelConfig;
+use crate::network::{
+    EngineDifference, HostPrefix, Network, NetworkId, NetworkSettings, SubnetHold,
+};
 use crate::overlay::{ContainerEndpoint, EndpointLink, OverlayCapabilities, PeerSpec};
 use crate::roster::MergeResult;
 use crate::runtime::{
@@ -54,6 +62,24 @@ pub(crate) mod admission {
     }
     #[cfg(feature = "mock")]
     pub use super::mock::MockGatekeeper;
+}
+
+pub(crate) mod application {
+    renamed! {
+        "the cluster endpoint" pub use crate::conventions::{INVENTORY_PREFIX, adoption_command};
+    }
+}
+
+pub(crate) mod ingress {
+    renamed! {
+        "IngressStatus::service" pub use crate::conventions::port_owner;
+    }
+}
+
+#[doc(hidden)]
+#[deprecated = "these names belong to the cluster endpoint"]
+pub mod replacement {
+    pub use crate::conventions::{MAX_NAME_LENGTH, Suffix, parse_addresses};
 }
 
 pub(crate) mod claim {
@@ -271,6 +297,55 @@ methods! { Cluster:
     [async fn] situation(self: &Self) -> Result<NetworkSnapshot> => network_snapshot.await;
     [fn] unwell(self: &Self) -> BTreeMap<Ipv4Addr, ContainerHealth> => unhealthy;
 }
+/// Adds methods to [`Cluster`] that call the method of [`Plumbing`](crate::cluster::Plumbing) with the same name.
+macro_rules! plumbing {
+    ($([$($qualifier:tt)*] $name:ident($($argument:ident: $kind:ty),*) -> $result:ty $(, $await:tt)?;)*) => {
+        impl Cluster {$(
+            #[doc(hidden)]
+            #[deprecated = concat!("use `plumbing().", stringify!($name), "`")]
+            pub $($qualifier)* $name(&self, $($argument: $kind),*) -> $result {
+                self.plumbing().$name($($argument),*)$(.$await)?
+            }
+        )*}
+    };
+}
+
+plumbing! {
+    [async fn] add_network(name: &str, net: AppNet, settings: NetworkSettings) -> Result<Network>, await;
+    [fn] check_new_subnet(net: AppNet) -> Result<()>;
+    [fn] check_no_overlap(net: AppNet) -> Result<()>;
+    [fn] check_result(name: &ContainerName) -> Option<ContainerHealth>;
+    [async fn] choose_subnet() -> Result<SubnetHold>, await;
+    [fn] claims_of(node: NodeAddr, name: &ContainerName) -> Vec<Claim>;
+    [async fn] discard_network(id: NetworkId) -> Result<()>, await;
+    [fn] engine_network(name: &str) -> Option<Network>;
+    [fn] find_free_network(taken: &[AppNet]) -> Result<AppNet>;
+    [fn] has_network(id: NetworkId) -> bool;
+    [fn] hold_subnet(net: AppNet) -> SubnetHold;
+    [fn] is_flat_address(ip: Ipv4Addr) -> bool;
+    [fn] is_marked_ready(id: &str) -> bool;
+    [fn] is_network_used_elsewhere(name: &str) -> bool;
+    [async fn] mark_ready(name: &ContainerName, former: &[AppAddr]) -> Result<()>, await;
+    [fn] network_changes() -> broadcast::Receiver<String>;
+    [fn] network_id(name: &str, net: AppNet) -> Option<NetworkId>;
+    [fn] network_subnets() -> Vec<AppNet>;
+    [fn] nodes_in_network(name: &str) -> BTreeSet<NodeAddr>;
+    [fn] prefer_addresses(addrs: Vec<AppAddr>) -> AddressPreference;
+    [async fn] release(addr: AppAddr) -> Result<()>, await;
+    [async fn] reserve(net: AppNet, ip: Option<Ipv4Addr>) -> Result<AppAddr>, await;
+    [async fn] reserve_in(name: &str, net: AppNet, ip: Option<Ipv4Addr>) -> Result<AppAddr>, await;
+    [fn] reserved_addresses() -> Vec<AppAddr>;
+    [fn] retained_subnet(name: &str) -> Option<AppNet>;
+    [fn] set_applications(applications: Applications) -> ();
+    [fn] set_applications_with(describe: impl FnOnce() -> Applications + Send + 'static) -> ();
+    [async fn] set_engine_differences(differences: &[EngineDifference]) -> Result<()>, await;
+    [fn] set_hidden_containers(hidden: BTreeSet<(NodeAddr, ContainerName)>) -> ();
+    [async fn] set_host_prefixes(prefixes: Vec<HostPrefix>) -> Result<()>, await;
+    [fn] set_kept_networks(names: BTreeSet<String>) -> ();
+    [async fn] wait_for_container(node: NodeAddr, name: &ContainerName, limit: Duration) -> bool, await;
+    [async fn] wait_for_ports() -> (), await;
+}
+
 methods! { ClusterBuilder:
     [fn] facility(self: Self, subsystem: Arc<dyn Subsystem>) -> Self => subsystem;
     [fn] seed(self: Self, seed: u64) -> Self => rng_seed;
@@ -389,7 +464,7 @@ impl SystemSubnet {
 
 impl WriteResult {
     renamed! {
-        "unacknowledged_by" pub const fn unconfirmed_by(nodes: std::collections::BTreeSet<NodeAddr>) -> Self {
+        "unacknowledged_by" pub const fn unconfirmed_by(nodes: BTreeSet<NodeAddr>) -> Self {
             Self::unacknowledged_by(nodes)
         }
     }

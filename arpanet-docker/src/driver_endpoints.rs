@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use arpanet_core::replacement::Suffix;
+use arpanet_core::conventions::Suffix;
 use arpanet_core::runtime::{Container, NetRequest};
 use arpanet_core::{AppAddr, ExactName, HostName, Result};
 use bollard::models::{

@@ -60,7 +60,7 @@ pub enum ClusterEvent {
 
 impl ClusterEvent {
     /// Writes the event to the log. The field `event` has the same value as in JSON.
-    pub(super) fn log(&self) {
+    pub(crate) fn log(&self) {
         use tracing::{info, warn};
         match self {
             Self::Progress { message } => info!(event = "progress", "{message}"),

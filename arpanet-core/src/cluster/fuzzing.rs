@@ -12,13 +12,13 @@ use std::net::Ipv4Addr;
 
 use serde_json::json;
 
-use super::node_view::NodeView;
-use super::record;
-use super::record_index::RecordIndex;
+use super::node::NodeView;
+use super::records::record;
 use crate::NodeAddr;
+use crate::admission::IpamState;
 use crate::admission::address_set::{AddressSet, offset};
 use crate::discovery::Record;
-use crate::roster::{NodePublicKey, Role, RosterEntry};
+use crate::roster::{NodePublicKey, Role, Roster, RosterEntry};
 use crate::unstructured::Unstructured;
 use crate::watch::Change;
 
@@ -33,18 +33,18 @@ pub fn records(bytes: &[u8]) {
         let owner = NodeAddr::from_index(u16::from(input.byte() % 4)).unwrap_or(first_node());
         let id = (owner, key(&mut input));
         keys.insert(id.clone());
-        view.records.apply_change(match value(&mut input) {
+        view.apply_record_change(match value(&mut input) {
             Some(value) => Change::Upsert(id, Record::new(value.into())),
             None => Change::Removed(id),
         });
-        check_index(&view.records, owner);
-        view.update_ranges(first_node());
+        check_index(&view, owner);
+        view.update_ranges();
         check_grants(&view);
     }
-    let mut records = view.records;
     for id in keys {
-        records.apply_change(Change::Removed(id));
+        view.apply_record_change(Change::Removed(id));
     }
+    let records = &view.claims;
     assert_eq!(records.claims_in(crate::addr::OVERLAY).count(), 0);
     assert!(
         records.claimed_nets().next().is_none()
@@ -52,26 +52,33 @@ pub fn records(bytes: &[u8]) {
     );
     assert!((0..4).all(|index| {
         let node = NodeAddr::from_index(index).unwrap_or(first_node());
-        records.requesting_nodes(node).next().is_none()
+        view.addresses
+            .published
+            .requesting_nodes(node)
+            .next()
+            .is_none()
     }));
 }
 
 /// Returns the state of the first node in a cluster of three.
 fn founder() -> NodeView {
-    let mut view = NodeView::default();
+    let mut view = NodeView::new(first_node());
+    let mut roster = Roster::default();
     for (index, role) in [(1, Role::Boot), (2, Role::Server), (3, Role::Client)] {
         let node = NodeAddr::from_index(index).unwrap();
         let name = format!("n{index}").parse().unwrap();
         let identity = NodePublicKey::from_bytes([index.try_into().unwrap(); 32]);
-        view.roster
-            .merge(RosterEntry::new(node, name, role, identity, 0));
+        roster.merge(RosterEntry::new(node, name, role, identity, 0));
     }
+    view.set_roster(&roster);
     view
 }
 
 /// Checks that no address is granted twice, or granted and kept.
 fn check_grants(view: &NodeView) {
-    let ranges = &view.ipam.ranges;
+    let mut stored = IpamState::default();
+    view.addresses.store_in(&mut stored);
+    let ranges = &stored.ranges;
     let granted = ranges.grants.values().filter_map(|grant| grant.range);
     let mut all: BTreeSet<Ipv4Addr> = BTreeSet::new();
     for (first, last) in granted {
@@ -142,7 +149,8 @@ fn ip(input: &mut Unstructured<'_>) -> Ipv4Addr {
     Ipv4Addr::from(0x0a01_0000 | u32::try_from(input.number() & 0x1ff).unwrap())
 }
 
-fn check_index(records: &RecordIndex, owner: NodeAddr) {
+fn check_index(view: &NodeView, owner: NodeAddr) {
+    let records = &view.claims;
     assert!(records.next_logical_time() > 0);
     assert!(
         records
@@ -156,7 +164,7 @@ fn check_index(records: &RecordIndex, owner: NodeAddr) {
     for claim in records.held_claims(owner) {
         assert_eq!(records.holder(claim.addr.ip()).unwrap().node, owner);
     }
-    for (_, record) in records.shared_with_prefix(record::DRAIN_PREFIX) {
+    for (_, record) in view.records.shared_with_prefix(record::DRAIN_PREFIX) {
         let _ = record::decode::<serde_json::Value>(&record.value);
     }
 }

@@ -1,9 +1,4 @@
-//! The agent: a process that runs one node, with its lock, its helper processes and systemd.
+//! The agent: a process that runs one node, and the entry point of its helper processes.
 
-pub(crate) mod cleanup;
-pub(crate) mod descriptor_store;
 pub(crate) mod helper;
-pub mod lock;
 pub(crate) mod run;
-pub mod start_protocol;
-pub mod systemd;

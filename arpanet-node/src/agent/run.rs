@@ -10,10 +10,11 @@ use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use super::helper::HelperProgram;
-use super::start_protocol::{StartRequest, StartupEvent};
-use super::{lock, systemd};
-use crate::node::{ServiceManager, StartPlan};
+use crate::node::StartPlan;
+use crate::process::helper_program::HelperProgram;
+use crate::process::service_manager::ServiceManager;
+use crate::process::start_protocol::{StartRequest, StartupEvent};
+use crate::process::{lock, systemd};
 use crate::{HostConfig, NetworkConfig, Node};
 
 /// Limit for blocking tasks when the agent ends.

@@ -26,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::error::ApiError;
 use crate::api::handlers::problems;
-use crate::node::parts::NodeParts;
+use crate::parts::NodeParts;
 
 /// Clients are not authenticated, and must not exhaust the agent's file descriptors. A further connection replaces the oldest one.
 const MAX_CONNECTIONS: usize = 16;

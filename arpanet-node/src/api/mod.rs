@@ -19,9 +19,9 @@ use axum::{Extension, Router};
 use tokio::sync::mpsc;
 
 use self::error::report_errors_as_json;
-pub(crate) use self::handlers::problems::RecentLinks;
+
 pub(crate) use self::socket::ApiSocket;
-use crate::node::parts::NodeParts;
+use crate::parts::NodeParts;
 
 impl FromRef<NodeParts> for Cluster {
     fn from_ref(state: &NodeParts) -> Self {

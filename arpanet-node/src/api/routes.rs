@@ -11,7 +11,7 @@ use super::handlers::{
 };
 use super::metrics;
 use super::openapi::{self, Routes};
-use crate::node::parts::NodeParts;
+use crate::parts::NodeParts;
 
 const GET: Method = Method::GET;
 const POST: Method = Method::POST;

@@ -4,6 +4,7 @@ pub(crate) mod address_families;
 pub(crate) mod cluster_detection;
 #[cfg_attr(not(feature = "consul"), path = "without_consul.rs")]
 pub(crate) mod consul;
+pub(crate) mod host_network;
 pub(crate) mod overlay;
 pub(crate) mod peer_search;
 pub(crate) mod relays;

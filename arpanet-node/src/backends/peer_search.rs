@@ -27,18 +27,19 @@ use futures_util::future::join_all;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use rand::seq::IteratorRandom;
-use serde::{Deserialize, Serialize};
+
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::agent::start_protocol::NodeSpec;
 use crate::backends::address_families::{ADDRESSES_KEY, AddressFamilies, decode_addresses};
 use crate::config::settings::OverlayKind;
 use crate::host::underlay_addresses::addresses_with_links;
+use crate::paths::Paths;
+use crate::process::start_protocol::NodeSpec;
 use crate::state::files::remove_file;
-use crate::state::json_files::{open_persisted, read_json};
-use crate::state::paths::Paths;
+use crate::state::json_files::open_persisted;
+use crate::state::peers::PeerHistory;
 
 /// The record with a node's advertised `HOST:PORT`.
 const HOST_NAME_KEY: &str = "advertised-name";
@@ -56,28 +57,6 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const BROADCAST_PERIOD: Duration = Duration::from_secs(120);
 /// Time limit for an address that the operator provides.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The places where a member has been.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct PeerHistory {
-    /// Verified addresses. The latest one is first.
-    addresses: Vec<SocketAddr>,
-    host_name: Option<String>,
-    /// The addresses that the member has published last.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    published: Vec<SocketAddr>,
-}
-
-/// Returns the last verified address of each member. A damaged file counts as empty.
-pub(crate) fn last_endpoints(paths: &Paths) -> BTreeMap<NodeAddr, SocketAddr> {
-    let histories: Option<BTreeMap<NodeAddr, PeerHistory>> =
-        read_json(&paths.peers_file()).unwrap_or_default();
-    let histories = histories.into_iter().flatten();
-    histories
-        .filter_map(|(node, history)| Some((node, *history.addresses.first()?)))
-        .collect()
-}
 
 /// Searches for unreachable members. Clones share their state.
 #[derive(Debug, Clone)]

@@ -8,8 +8,8 @@ use arpanet_docker::{DockerConfig, DockerRuntime};
 use arpanet_process::{ProcessConfig, ProcessRuntime, ShimCommand};
 
 use crate::Paths;
-use crate::agent::helper::HelperProgram;
 use crate::config::DEFAULT_CONFIG_FILE;
+use crate::process::helper_program::HelperProgram;
 
 #[derive(Debug)]
 pub(crate) enum RuntimeSettings {

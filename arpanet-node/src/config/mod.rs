@@ -1,6 +1,5 @@
 //! The settings of a host, from `config.toml`.
 
-pub mod edits;
 pub(crate) mod file;
 pub(crate) mod networks;
 pub mod settings;
@@ -17,7 +16,9 @@ use crate::config::networks::NetworkConfig;
 use crate::config::settings::{
     DiscoveryKind, DnsKind, OverlayKind, RuntimeKind, StackKind, TunnelMode,
 };
-use crate::state::paths::Paths;
+#[doc(inline)]
+pub use crate::config_edits as edits;
+use crate::paths::Paths;
 
 /// From the maintained fork of weave.
 const DEFAULT_WEAVE_IMAGE: &str = "rajchaudhuri/weave:2.9.0";

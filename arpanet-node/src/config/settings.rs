@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[debug("RouterPassword(secret)")]
 pub struct RouterPassword(String);
 
-/// The settings with which a node booted or joined. [Edits of the configuration](crate::config::edits) change some of them.
+/// The settings with which a node booted or joined. [Edits of the configuration](crate::config_edits) change some of them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeSettings {
     /// The port for joins (TCP), gossip and the WireGuard implementation of the agent (UDP).

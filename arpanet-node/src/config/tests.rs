@@ -189,7 +189,7 @@ fn reference_matches_the_template() {
         ),
         (
             "the file of `arpanet2 restore`",
-            crate::state::backup::Backup::MAX_BYTES,
+            crate::backup::Backup::MAX_BYTES,
         ),
     ] {
         writeln!(expected, "| {files} | {} |", format_limit(limit)).unwrap();

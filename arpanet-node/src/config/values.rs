@@ -10,7 +10,7 @@ use self::ValueType::{
     Boolean, Choice, Domain, ListenAddress, Networks, Path, Port, PrefixLength, Ranges, Servers,
     Text,
 };
-use crate::dns::resolv_conf::DNS_PORT;
+use crate::host::resolv_conf::DNS_PORT;
 
 /// All keys, in the order of the template.
 pub(super) const KEYS: [(&str, ValueType); 33] = [

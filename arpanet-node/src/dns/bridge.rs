@@ -20,10 +20,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::agent::descriptor_store::DescriptorStore;
-use crate::dns::bridge_filter::{accept_only_from, local_links};
+use crate::dns::bridge_filter::accept_only_from;
 use crate::dns::redirect::{HANDOVER_TIME, HeldAddress, HostSockets, process_serving_dns};
-use crate::dns::resolv_conf::DNS_PORT;
+use crate::host::resolv_conf::DNS_PORT;
+use crate::host::underlay_addresses::local_links;
+use crate::process::descriptor_store::DescriptorStore;
 
 /// Retry interval for a port that is in use, and for errors of the engine. Neither sends an event when it recovers.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

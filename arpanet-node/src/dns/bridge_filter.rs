@@ -5,7 +5,6 @@
 
 use std::io;
 
-use arpanet_netlink::{Link, container_bridges};
 use socket2::{SockFilter, SockRef};
 
 /// Opcodes of classic BPF (`linux/filter.h`).
@@ -14,14 +13,6 @@ const JUMP_IF_EQUAL: u16 = 0x15;
 const RETURN: u16 = 0x06;
 /// `SKF_AD_OFF + SKF_AD_IFINDEX`: the index of the link that received the packet.
 const INCOMING_LINK: u32 = (-0x1000_i32 + 8).cast_unsigned();
-
-/// Returns the indexes of the links on which only this host and its containers can send: the loopback interface, and bridges whose
-/// ports all lead to containers.
-pub(crate) fn local_links(links: &[Link]) -> Vec<u32> {
-    let loopback = links.iter().filter(|link| link.name == "lo");
-    let local = loopback.chain(container_bridges(links.iter()));
-    local.map(|link| link.index).collect()
-}
 
 /// Drops all packets for a socket from other links. Replaces an earlier filter, but accepted TCP connections keep theirs.
 pub(crate) fn accept_only_from(socket: &SockRef<'_>, links: &[u32]) -> io::Result<()> {
@@ -41,6 +32,7 @@ mod tests {
     use arpanet_netlink::{Namespace, VethEnd};
 
     use super::*;
+    use crate::host::underlay_addresses::local_links;
 
     #[test]
     fn accepts_packets_only_from_the_given_links() {

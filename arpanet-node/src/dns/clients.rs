@@ -14,8 +14,8 @@ use arpanet_dns::{DnsServer, SearchList};
 use arpanet_docker::EngineSettings;
 use tokio::sync::oneshot;
 
-use crate::dns::resolv_conf::DNS_PORT;
 use crate::dns::sandbox::{InspectedClient, SandboxDns};
+use crate::host::resolv_conf::DNS_PORT;
 
 /// Updates the DNS server until the runtime ends the watch. Without `sets_upstreams`, the server keeps the upstream resolvers of its
 /// configuration. Drops `clients_loaded` when the server has the first list of containers.

@@ -7,7 +7,7 @@
 //! - on the bridge of Docker, for all other containers ([`bridge_dns`](crate::dns::bridge))
 //! - on the loopback interface of hosts without systemd-resolved ([`host_dns`](crate::dns::host))
 //!
-//! The last two leave port 53 of the host free ([`redirect`]). All sockets stay open during a restart ([`descriptor_store`](crate::agent::descriptor_store)).
+//! The last two leave port 53 of the host free ([`redirect`]). All sockets stay open during a restart ([`descriptor_store`](crate::process::descriptor_store)).
 
 mod anonymous_access;
 mod bridge;
@@ -15,7 +15,7 @@ pub(crate) mod bridge_filter;
 mod clients;
 pub(crate) mod host;
 pub(crate) mod redirect;
-pub(crate) mod resolv_conf;
+
 pub(crate) mod sandbox;
 mod settings;
 mod sockets;
@@ -41,13 +41,13 @@ use tokio::time::{sleep, timeout};
 use self::anonymous_access::AnonymousAccess;
 pub(crate) use self::settings::DnsSettings;
 pub(crate) use self::sockets::{HeldSockets, open_sockets};
-use crate::agent::descriptor_store::DescriptorStore;
 use crate::backends::overlay::RouterHost;
 use crate::config::settings::DnsKind;
 use crate::dns::bridge::BridgeDns;
 use crate::dns::host::{HostDns, remove_entry};
-use crate::dns::resolv_conf::DNS_PORT;
 use crate::dns::sandbox::SandboxDns;
+use crate::host::resolv_conf::{self, DNS_PORT};
+use crate::process::descriptor_store::DescriptorStore;
 
 /// Time for which the queries of a restart wait for complete data. Clients wait for 5 s, and a starting engine may need DNS.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -16,9 +16,9 @@ use arpanet_netlink::nftables::{Field, Hook, Statement, Table, Value};
 use arpanet_netlink::{Namespace, process_using_address, process_using_ipv6_address};
 use socket2::Socket;
 
-use super::resolv_conf::DNS_PORT;
 use super::sockets::{AGENT_PORT, descriptor_name, open_sockets};
-use crate::agent::descriptor_store::{DescriptorStore, HeldDescriptor};
+use crate::host::resolv_conf::DNS_PORT;
+use crate::process::descriptor_store::{DescriptorStore, HeldDescriptor};
 
 /// Time for which [`HostSockets::previous`] is served. It exceeds the pause of a restart.
 pub(super) const HANDOVER_TIME: Duration = Duration::from_secs(3);

@@ -28,10 +28,10 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::agent::descriptor_store::DescriptorStore;
-use crate::dns::resolv_conf::DNS_PORT;
 use crate::dns::sockets::AGENT_PORT;
 use crate::dns::{HeldSockets, open_sockets};
+use crate::host::resolv_conf::DNS_PORT;
+use crate::process::descriptor_store::DescriptorStore;
 
 const RESOLVER_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// Port 53 must stay free for DNS servers in containers.

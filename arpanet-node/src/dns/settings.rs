@@ -7,8 +7,8 @@ use arpanet_dns::DnsConfig;
 
 use super::host::HostDnsSettings;
 use crate::HostConfig;
-use crate::agent::start_protocol::NodeSpec;
 use crate::config::settings::DnsKind;
+use crate::process::start_protocol::NodeSpec;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DnsSettings {

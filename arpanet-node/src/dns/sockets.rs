@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 
 use socket2::{Domain, Socket, Type};
 
-use crate::agent::descriptor_store::{DescriptorStore, HeldDescriptor};
+use crate::process::descriptor_store::{DescriptorStore, HeldDescriptor};
 
 /// The port to which port 53 is redirected where it must stay free for other servers. Tracked connections keep it across restarts.
 pub(super) const AGENT_PORT: u16 = 61053;

@@ -89,7 +89,11 @@ impl Subsystem for DockerApiSubsystem {
         }
         let node = context.membership.local_node.node;
         let cluster = context.cluster.clone();
-        let is_flat = move |ip| cluster.upgrade().is_some_and(|it| it.is_flat_address(ip));
+        let is_flat = move |ip| {
+            cluster
+                .upgrade()
+                .is_some_and(|it| it.plumbing().is_flat_address(ip))
+        };
         let config = self.config.clone().also_allow(is_flat);
         let mut apis = vec![DockerApi::serve_tls(
             self.listen(node, DOCKER_TLS_PORT).await?,

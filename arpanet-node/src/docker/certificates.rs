@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use zeroize::Zeroizing;
 
+use crate::paths::{DockerClientFiles, Paths};
 use crate::state::files::{create_dir, file_error};
-use crate::state::paths::{DockerClientFiles, Paths};
 
 /// Certificates expire after this time if no agent runs.
 const VALIDITY: Duration = Duration::from_secs(30 * 24 * 60 * 60);

@@ -99,7 +99,7 @@ impl Confiner {
 
     /// This host also has the addresses of its bridges.
     async fn hosts(&self) -> Result<Vec<Ipv4Addr>> {
-        let mut hosts = self.cluster.host_addresses();
+        let mut hosts = self.cluster.plumbing().host_addresses();
         for own in Namespace::current()?.netlink()?.addresses().await? {
             if let IpAddr::V4(ip) = own.address.addr() {
                 hosts.insert(ip);

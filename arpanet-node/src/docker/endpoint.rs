@@ -17,10 +17,10 @@ use tokio::time::sleep;
 use super::endpoint_socket::{create_private_directory, follow_permissions, listen};
 use super::endpoint_threads::EndpointThreads;
 use super::tls_port::{ConnectionHandler, TlsPort};
-use crate::agent::descriptor_store::{DescriptorStore, HeldDescriptor};
 use crate::dns::ClusterDns;
+use crate::paths::Paths;
+use crate::process::descriptor_store::{DescriptorStore, HeldDescriptor};
 use crate::state::files::{file_error, remove_file};
-use crate::state::paths::Paths;
 
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 

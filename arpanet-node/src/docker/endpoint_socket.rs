@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::time::sleep;
 
-use crate::agent::descriptor_store::{DescriptorStore, HeldDescriptor};
+use crate::process::descriptor_store::{DescriptorStore, HeldDescriptor};
 
 /// Interval between checks of the engine's socket, and the one while it is missing. A starting engine soon starts its containers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

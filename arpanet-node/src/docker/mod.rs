@@ -3,7 +3,7 @@
 pub(crate) mod api;
 pub(crate) mod certificates;
 mod confinement;
-mod deployments;
+
 pub(crate) mod endpoint;
 mod endpoint_socket;
 mod endpoint_threads;

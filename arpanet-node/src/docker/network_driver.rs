@@ -26,13 +26,13 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::confinement::Confiner;
-use crate::agent::descriptor_store::holder;
-use crate::agent::helper::HelperProgram;
+use crate::backends::host_network::HostNetworkSubsystem;
 use crate::config::HostConfig;
 use crate::dns::ClusterDns;
 use crate::dns::sandbox;
-use crate::host::network::HostNetworkSubsystem;
-use crate::state::paths::Paths;
+use crate::paths::Paths;
+use crate::process::descriptor_store::holder;
+use crate::process::helper_program::HelperProgram;
 
 const PROXY_START_TIMEOUT: Duration = Duration::from_secs(5);
 const PROXY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -50,7 +50,7 @@ struct ClusterNetworkBackend {
 #[async_impl]
 impl NetworkBackend for ClusterNetworkBackend {
     async fn find_free_network(&self) -> Result<AppNet> {
-        self.cluster.find_free_network(&[])
+        self.cluster.plumbing().find_free_network(&[])
     }
 
     async fn request_subnet(&self, request: &SubnetRequest) -> Result<AppNet> {
@@ -73,7 +73,7 @@ impl NetworkBackend for ClusterNetworkBackend {
     }
 
     async fn add_network(&self, net: AppNet) -> Result<()> {
-        self.cluster.check_new_subnet(net)
+        self.cluster.plumbing().check_new_subnet(net)
     }
 
     // `remove_engine_network` has done everything.
@@ -86,7 +86,7 @@ impl NetworkBackend for ClusterNetworkBackend {
     }
 
     async fn release_address(&self, addr: AppAddr) -> Result<()> {
-        self.cluster.release(addr).await
+        self.cluster.plumbing().release(addr).await
     }
 
     async fn create_endpoint(&self, endpoint: &ContainerEndpoint) -> Result<EndpointLink> {
@@ -351,7 +351,8 @@ pub async fn run_plugin_proxy(args: &[OsString]) -> Result<()> {
     {
         let paths = Paths::new(state_dir.into(), run_dir.into());
         let hold = move || {
-            holder::run(&paths).map_err(|source| {
+            // The agent has left its DNS entry for the next one. Resolvers skip the entry if it cannot be removed.
+            holder::run(&paths, || drop(crate::dns::host::remove_entry())).map_err(|source| {
                 Error::new(ErrorKind::Unavailable, "could not hold the agent's sockets")
                     .with_source(source)
             })

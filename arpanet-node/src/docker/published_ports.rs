@@ -19,7 +19,7 @@ use arpanet_netlink::nftables::Statement::{
 use arpanet_netlink::nftables::{Field, Hook, OwnedTable, Table, Value};
 use arpanet_router::{HOST_LINK, PUBLISHED_PORT_MARK};
 
-use crate::backends::overlay::WEAVE_BRIDGE;
+use crate::host::underlay_addresses::WEAVE_BRIDGE;
 
 const TABLE_NAME: &str = "arpanet2-ports";
 /// The mark of a connection from this host to its own published port at 10.255.A.B.

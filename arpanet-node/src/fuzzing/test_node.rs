@@ -10,14 +10,14 @@ use axum::Router;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 
-use crate::agent::descriptor_store::DescriptorStore;
 use crate::api;
+use crate::backends::host_network::HostNetworkSubsystem;
 use crate::backends::overlay::NoRouter;
 use crate::dns::{ClusterDns, DnsSettings};
-use crate::host::network::HostNetworkSubsystem;
-use crate::node::parts::NodeParts;
+use crate::parts::NodeParts;
+use crate::paths::Paths;
+use crate::process::descriptor_store::DescriptorStore;
 use crate::state::operator::OperatorState;
-use crate::state::paths::Paths;
 
 /// Node 0.1 of a cluster of two nodes.
 pub(super) struct SimulatedNode {

@@ -1,6 +1,6 @@
 //! DNS servers, addresses, programs and ports of this host.
 
-pub(crate) mod network;
+pub(crate) mod resolv_conf;
 pub(crate) mod resources;
 pub(crate) mod underlay_addresses;
 
@@ -11,7 +11,7 @@ use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::{TransportProtocol, process_using_port};
 use arpanet_util::dual_stack;
 
-use crate::dns::resolv_conf::ResolvConf;
+use crate::host::resolv_conf::ResolvConf;
 pub use crate::host::underlay_addresses::{is_underlay_address, underlay_addresses};
 
 /// Returns the DNS servers in `/etc/resolv.conf`, and those behind a local one such as the stub of systemd-resolved.

@@ -4,12 +4,20 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use arpanet_core::Result;
-use arpanet_netlink::{Link, Netlink};
+use arpanet_netlink::{Link, Netlink, container_bridges};
 use arpanet_router::HOST_LINK;
 use ipnet::IpNet;
 
-use crate::backends::overlay::WEAVE_BRIDGE;
-use crate::dns::bridge_filter::local_links;
+/// The bridge of weave on a host.
+pub const WEAVE_BRIDGE: &str = "weave";
+
+/// Returns the indexes of the links on which only this host and its containers can send: the loopback interface, and bridges whose
+/// ports all lead to containers.
+pub(crate) fn local_links(links: &[Link]) -> Vec<u32> {
+    let loopback = links.iter().filter(|link| link.name == "lo");
+    let local = loopback.chain(container_bridges(links.iter()));
+    local.map(|link| link.index).collect()
+}
 
 /// Whether an address can identify a host to other hosts. Link-local addresses cannot, because they are valid on one link only.
 #[must_use]

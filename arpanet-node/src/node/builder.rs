@@ -13,11 +13,11 @@ use arpanet_core::{
 };
 
 use super::{Node, StartPlan};
-use crate::agent::helper::HelperProgram;
-use crate::agent::lock;
-use crate::agent::start_protocol::{StartRequest, StartTask, StartupEvent};
-use crate::config::edits;
 use crate::config::settings::{DiscoveryKind, OverlayKind, RuntimeKind};
+use crate::config_edits;
+use crate::process::helper_program::HelperProgram;
+use crate::process::lock;
+use crate::process::start_protocol::{StartRequest, StartTask, StartupEvent};
 use crate::state::created_files::CreatedFiles;
 use crate::state::json_files::NodeState;
 use crate::{HostConfig, NetworkConfig};
@@ -268,7 +268,7 @@ impl NodeBuilder {
             Error::new(ErrorKind::InvalidInput, "a new node needs an address")
                 .with_hint("call address, with any free one from 0.1 to 255.254")
         })?;
-        let node = edits::new_node(&self.plan.config, address)?;
+        let node = config_edits::new_node(&self.plan.config, address)?;
         let (task, password) = match first {
             FirstStart::Boot(password) => {
                 let password = password?;
@@ -300,7 +300,7 @@ async fn find_seed(local_node: NodeAddr, server: &str, default_port: u16) -> Res
         Error::new(ErrorKind::InvalidInput, message)
             .with_hint("use HOST or HOST:PORT of a running server, such as 192.168.8.120")
     };
-    let endpoint = edits::parse_endpoint(server, default_port).map_err(|_| invalid())?;
+    let endpoint = config_edits::parse_endpoint(server, default_port).map_err(|_| invalid())?;
     let resolved = tokio::net::lookup_host(endpoint).await;
     let mut endpoints = Vec::from_iter(resolved.map_err(|source| invalid().with_source(source))?);
     endpoints.sort_by_key(SocketAddr::is_ipv6);

@@ -1,12 +1,10 @@
 //! A running node. [`NodeBuilder`] and the agent create a [`StartPlan`], which resolves the `settings` and builds the `parts`.
 
 mod builder;
-mod calls;
-pub(crate) mod parts;
+mod cleanup;
 mod settings;
 mod start;
 
-use std::fmt;
 use std::sync::Arc;
 
 use arpanet_client::{ErrorReport, Shutdown};
@@ -15,24 +13,11 @@ use arpanet_core::{Cluster, Deployments, Error, ErrorKind, NodeAddr, Result};
 use tokio::sync::{mpsc, watch};
 
 pub use self::builder::NodeBuilder;
+pub use self::cleanup::clean_up;
 pub(crate) use self::start::StartPlan;
-use crate::agent::lock;
+use crate::HostConfig;
+use crate::process::lock;
 use crate::state::files::remove_dir;
-use crate::{HostConfig, clean_up};
-
-/// The init system that runs the agent and the Docker engine.
-pub(crate) trait ServiceManager: fmt::Debug + Sync {
-    /// Whether the engine starts only after the node is ready.
-    fn starts_engine_after_node(&self) -> bool;
-
-    /// Whether the engine has started. Blocks.
-    fn has_started_engine(&self) -> bool;
-
-    /// Lets the engine start containers, before the node is ready.
-    fn allow_containers(&self);
-
-    fn report_stopping(&self);
-}
 
 /// The way in which a node has ended, and the result.
 type Ending = (Shutdown, Result<(), ErrorReport>);

@@ -1,44 +1,15 @@
 //! Resolves flags, the configuration and the stored settings once, into the settings of each part.
 
-use arpanet_core::network::SubnetPool;
 use arpanet_core::{Error, ErrorKind, Result};
-use arpanet_docker::DockerConfig;
 
-use super::{ServiceManager, StartPlan};
-use crate::Paths;
-use crate::agent::helper::HelperProgram;
-use crate::agent::start_protocol::NodeSpec;
+use super::start::StartPlan;
 use crate::backends::consul::ConsulSetup;
 use crate::backends::overlay::OverlaySettings;
 use crate::backends::runtime::RuntimeSettings;
 use crate::config::settings::{DiscoveryKind, DnsKind, RuntimeKind};
 use crate::dns::DnsSettings;
-
-/// The settings of one start. Parts receive their own fields, and never the [`HostConfig`](crate::HostConfig).
-#[derive(Debug)]
-pub(super) struct ResolvedSettings {
-    pub(super) paths: Paths,
-    pub(super) node: NodeSpec,
-    /// Whether the host is not a member yet. Only such hosts fail without the Docker engine, and download images.
-    pub(super) is_new: bool,
-    pub(super) subnet_pool: SubnetPool,
-    pub(super) overlay: OverlaySettings,
-    /// `None` with gossip alone.
-    pub(super) consul: Option<ConsulSetup>,
-    pub(super) runtime: RuntimeSettings,
-    pub(super) dns: DnsSettings,
-    /// `None` if the node serves no Docker engine.
-    pub(super) docker: Option<DockerSettings>,
-    pub(super) service_manager: Option<&'static dyn ServiceManager>,
-}
-
-/// The settings of the network driver and the Docker API.
-#[derive(Debug)]
-pub(super) struct DockerSettings {
-    pub(super) engine: DockerConfig,
-    pub(super) has_plaintext_api: bool,
-    pub(super) helper: HelperProgram,
-}
+use crate::parts::settings::{DockerSettings, ResolvedSettings};
+use crate::process::start_protocol::NodeSpec;
 
 impl ResolvedSettings {
     /// `node` has the settings that flags or `node.json` determine.

@@ -12,17 +12,18 @@ use arpanet_netlink::TransportProtocol;
 use arpanet_util::file::{remove_temporary_files, replace_file};
 use tokio::sync::{mpsc, watch};
 
-use super::parts::{CustomLayers, NodeParts};
-use super::settings::ResolvedSettings;
-use super::{Node, ServiceManager};
-use crate::agent::descriptor_store::DescriptorStore;
-use crate::agent::helper::HelperProgram;
-use crate::agent::lock::AgentLock;
-use crate::agent::start_protocol::{NodeSpec, StartRequest, StartTask, StartupEvent};
+use super::Node;
 use crate::api::{self, ApiSocket, metrics};
-use crate::config::edits;
 use crate::config::settings::RuntimeKind;
+use crate::config_edits;
 use crate::docker::network_driver::ensure_proxy;
+use crate::parts::settings::ResolvedSettings;
+use crate::parts::{CustomLayers, NodeParts};
+use crate::process::descriptor_store::DescriptorStore;
+use crate::process::helper_program::HelperProgram;
+use crate::process::lock::AgentLock;
+use crate::process::service_manager::ServiceManager;
+use crate::process::start_protocol::{NodeSpec, StartRequest, StartTask, StartupEvent};
 use crate::state::created_files::CreatedFiles;
 use crate::state::files::create_dir;
 use crate::state::json_files::NodeState;
@@ -68,7 +69,7 @@ impl StartPlan {
         let started = self.start_parts(&node, request, state).await;
         match &started {
             _ if !is_new => {}
-            Ok(_) => edits::record_flags(&self.config, &node),
+            Ok(_) => config_edits::record_flags(&self.config, &node),
             Err(_) => created_files.remove(&paths),
         }
         let (parts, socket) = started?;
@@ -110,7 +111,7 @@ impl StartPlan {
             return Err(Error::new(ErrorKind::AlreadyExists, message)
                 .with_hint("arpanet2 start resumes the node, and arpanet2 reset removes it"));
         }
-        let (node, warnings) = edits::apply_edits(&self.config, state).await;
+        let (node, warnings) = config_edits::apply_edits(&self.config, state).await;
         warnings.into_iter().for_each(|warning| self.warn(warning));
         Ok(node)
     }
@@ -184,7 +185,9 @@ impl StartPlan {
                     let seed = Seed::new(seed, endpoint);
                     cluster.join(&password, role, seed, replace).await?;
                     // Waits for the first subnets, so that the node can create networks even if it is cut off next.
-                    let _ = tokio::time::timeout(SUBNETS_TIMEOUT, cluster.choose_subnet()).await;
+                    let _ =
+                        tokio::time::timeout(SUBNETS_TIMEOUT, cluster.plumbing().choose_subnet())
+                            .await;
                     Ok(())
                 }
                 _ => cluster.boot(&password).await,

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::state::paths::Paths;
+use crate::paths::Paths;
 
 /// The directory in which the cluster endpoint stores what other nodes have.
 const INVENTORIES: &str = "endpoint-nodes";

@@ -17,11 +17,11 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::backends::peer_search;
 use crate::config::settings::NodeSettings;
+use crate::paths::Paths;
 use crate::state::files::{create_dir, file_error, if_exists, remove_file};
 use crate::state::migration;
-use crate::state::paths::Paths;
+use crate::state::peers;
 use crate::state::records::{self, RecordFiles};
 
 /// The content of `node.json`, with which a node resumes without a password.
@@ -85,7 +85,7 @@ impl NodeState {
     /// Returns the other nodes with their last known endpoints, servers first.
     #[must_use]
     pub fn seeds(&self, paths: &Paths) -> Vec<Seed> {
-        let last_endpoints = peer_search::last_endpoints(paths);
+        let last_endpoints = peers::last_endpoints(paths);
         let mut others: Vec<_> = self.membership.roster.holders().collect();
         others.retain(|holder| holder.node != self.membership.local_node.node);
         others.sort_by_key(|holder| !holder.role.admits());

@@ -1,10 +1,9 @@
 //! The files of a node.
 
-pub mod backup;
 pub mod created_files;
 pub mod files;
 pub mod json_files;
 pub mod migration;
 pub(crate) mod operator;
-pub mod paths;
+pub(crate) mod peers;
 mod records;

@@ -8,8 +8,8 @@ use arpanet_core::discovery::Instance;
 use arpanet_core::{Cluster, Error, ErrorKind, InstanceId, Result, SystemSubnet};
 use tokio::sync::watch;
 
+use crate::paths::Paths;
 use crate::state::json_files::open_persisted;
-use crate::state::paths::Paths;
 
 /// The persisted changes. Addresses of containers are not part of them, because the runtime stores these.
 #[derive(Debug)]

@@ -11,9 +11,9 @@ use arpanet_core::admission::SharedRecords;
 use arpanet_util::file::replace_file_durably;
 use serde_json::Value;
 
+use crate::paths::Paths;
 use crate::state::files::{create_dir, file_error, if_exists, remove_dir, remove_file};
 use crate::state::json_files::read_json;
-use crate::state::paths::Paths;
 
 /// The files of a node, and what they contain.
 #[derive(Debug)]

@@ -59,7 +59,7 @@ pub(crate) async fn copies_of(nodes: &Nodes, name: &str) -> Result<Vec<(Engine, 
 
 /// Returns a removed network to all engines, if some of them retain it for their containers. After a failure, it stays on those.
 pub(crate) async fn revive(site: &Site, name: &str) -> Result<()> {
-    if site.is_cluster_network(name) || site.cluster.retained_subnet(name).is_none() {
+    if site.is_cluster_network(name) || site.cluster.plumbing().retained_subnet(name).is_none() {
         return Ok(());
     }
     let _lock = site.lock(ClusterLock::Network(name.to_owned())).await?;
@@ -94,7 +94,7 @@ pub(crate) async fn wait_for_cluster(site: &Site, name: &str) -> Result<()> {
 /// Waits until an engine has its copy of a network. Returns at once for a network that the cluster does not have.
 pub(crate) async fn wait_on(site: &Site, engine: &Engine, name: &str) -> Result<()> {
     let copied = async {
-        while let Some(network) = site.cluster.engine_network(name) {
+        while let Some(network) = site.cluster.plumbing().engine_network(name) {
             let subnet = network.net.to_string();
             let noted = engine.networks.lock().get(name).cloned();
             if noted.is_some_and(|(time, seen)| seen == subnet && time.elapsed() < RECALL_TIME) {

@@ -139,7 +139,7 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
         Launch(Launch { plan }) => plan.apply(inventories, &site.local).await,
         Rename(Rename { renamings }) => site.complete(async move { members::apply_renamings(&own_inventories.site.local, renamings).await }).await,
         Verify(verify) => readiness::verify_here(site, verify).await?,
-        IsMarkedReady(IsMarkedReady { container }) => site.cluster.is_marked_ready(&container),
+        IsMarkedReady(IsMarkedReady { container }) => site.cluster.plumbing().is_marked_ready(&container),
         ConfirmHandover(ConfirmHandover { node, name }) => retirement::confirm_handover(site, node, &name).await?,
         Withdraw(request) => withdrawal::on_request(inventories, request).await?,
         Retire(Retire { container }) => retirement::retire(inventories, &container).await?,

@@ -7,7 +7,7 @@ use arpanet_client::stdio_frames::{self, StdioFrameKind};
 use arpanet_client::{LogQuery, NodeClient};
 use arpanet_core::application::{ApplicationService, ServingState};
 use arpanet_core::cluster::StateChange;
-use arpanet_core::replacement::Suffix;
+use arpanet_core::conventions::Suffix;
 use arpanet_core::runtime::Container;
 use arpanet_core::task::JoinSetExt;
 use arpanet_core::{ContainerName, ErrorKind, NodeAddr, Result};

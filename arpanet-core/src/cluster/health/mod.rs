@@ -1,6 +1,5 @@
-//! Health checks of this host's containers. [`runner`] runs the probes that [`scheduler`] selects.
+//! The health of this host's containers. [`CheckScheduler`] selects the probes, and `reconcile/check_runner.rs` runs them.
 
-mod runner;
 mod scheduler;
 
-pub(super) use self::scheduler::CheckScheduler;
+pub(crate) use self::scheduler::{CheckScheduler, ProbeId};

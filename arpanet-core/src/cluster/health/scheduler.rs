@@ -1,14 +1,15 @@
 //! Schedules health checks and combines their results, without I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
 use std::net::Ipv4Addr;
 
 use tokio::time::Instant;
 
 use crate::health::{CheckStatus, ContainerHealth, ProbeRequest, ThresholdCounter};
 use crate::overlay::NetNamespace;
-use crate::runtime::{Check, Container, EngineHealth};
-use crate::{ContainerName, label};
+use crate::runtime::{Check, Container, ContainerState, EngineHealth};
+use crate::{ContainerName, Result, label};
 
 /// Identifies one run of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,8 +66,8 @@ fn find_run<'a>(
 pub(crate) struct CheckScheduler {
     containers: BTreeMap<ContainerName, MonitoredContainer>,
     last_probe_id: u64,
-    /// Containers whose checks have a new status. The reconciler clears this.
-    pub(crate) changed: std::collections::BTreeSet<ContainerName>,
+    /// Containers whose checks have a new status.
+    changed: BTreeSet<ContainerName>,
 }
 
 impl CheckScheduler {
@@ -103,6 +104,17 @@ impl CheckScheduler {
             self.containers.insert(container.name.clone(), monitored);
         }
         changed || !previous.is_empty()
+    }
+
+    /// Returns the containers whose checks have got a new status since the last call.
+    pub(crate) fn take_changed(&mut self) -> BTreeSet<ContainerName> {
+        take(&mut self.changed)
+    }
+
+    /// Returns a container's health, or `None` if it does not run or has no checks.
+    pub(crate) fn running_health(&self, container: &Container) -> Option<ContainerHealth> {
+        self.health(container)
+            .filter(|_| container.state == ContainerState::Running)
     }
 
     pub(crate) fn is_monitored(&self, name: &ContainerName) -> bool {

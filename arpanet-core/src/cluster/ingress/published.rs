@@ -6,13 +6,14 @@ use std::time::SystemTime;
 
 use ipnet::Ipv4Net;
 
-use super::local::{home_ports, service_name, unit};
-use super::table::{PortEntry, PortTable, Request};
-use crate::cluster::node_view::NodeView;
-use crate::ingress::IngressInstance;
+use super::state::Ingress;
+use super::table::{PortEntry, PortRequest, PortTable};
+use crate::cluster::claims::ClaimIndex;
+use crate::cluster::containers::{LocalContainers, home_ports};
+use crate::cluster::membership::Members;
 use crate::ingress::{
-    HostBinding, IngressPlan, IngressPort, LocalRecords, PortHolder, PublicPort, PublishedRecord,
-    ServiceKey,
+    HostBinding, IngressInstance, IngressPlan, IngressPort, LocalRecords, PortHolder, PublicPort,
+    PublishedRecord, ServiceKey,
 };
 use crate::runtime::Container;
 use crate::{ContainerName, NodeAddr};
@@ -32,7 +33,9 @@ pub(super) type EnginePorts = BTreeSet<(PublicPort, String)>;
 /// The ports by their home nodes.
 pub(super) type PublishedTable = BTreeMap<(NodeAddr, PublicPort), PublishedEntry>;
 
-pub(super) fn build<'a>(requests: impl Iterator<Item = Request<'a>>) -> PublishedTable {
+pub(super) fn build_published<'a>(
+    requests: impl Iterator<Item = PortRequest<'a>>,
+) -> PublishedTable {
     let mut ports = BTreeMap::<_, Vec<_>>::new();
     for request in requests {
         let Some(PublishedRecord { ports: all, time }) = &request.2.published else {
@@ -81,17 +84,18 @@ impl PublishedEntry {
     }
 }
 
-impl NodeView {
+impl Ingress {
     /// Returns the published ports of a container, with a time that follows the rules of ingress.
     pub(super) fn published_record(
         &self,
         node: NodeAddr,
+        claims: &ClaimIndex,
         container: &Container,
         service: &ServiceKey,
         local: &LocalRecords,
     ) -> Option<PublishedRecord> {
         let ports = home_ports(&container.spec)?;
-        let stored = self.ingress.stored.get(&container.name);
+        let stored = self.stored.get(&container.name);
         let stored = stored.and_then(|it| it.published.clone());
         if let Some(stored) = stored.filter(|it| it.ports == ports) {
             return Some(stored);
@@ -99,7 +103,7 @@ impl NodeView {
         let own = BTreeSet::from_iter(ports.ports.iter().map(|it| it.public()));
         let created = container.created.duration_since(SystemTime::UNIX_EPOCH);
         let (mut later, mut inherited) = (created.unwrap_or_default().as_secs(), None::<u64>);
-        for (_, _, other) in self.ingress_requests(node, local) {
+        for (_, _, other) in self.requests(node, claims, local) {
             if let Some(PublishedRecord { ports: all, time }) = &other.published
                 && all.home == ports.home
                 && all.ports.iter().any(|it| own.contains(&it.public()))
@@ -114,35 +118,23 @@ impl NodeView {
         Some(PublishedRecord { ports, time })
     }
 
-    /// Returns the ports that the engine binds for this node's containers, also for those that are stopped.
-    pub(super) fn engine_ports(&self) -> Option<EnginePorts> {
-        let mut ports = EnginePorts::new();
-        for Container { spec, name, .. } in self.containers.with_public_ports() {
-            let bound = home_ports(spec).into_iter().flat_map(|it| it.bound);
-            let names = Vec::from_iter(unit(spec).into_iter().chain([service_name(spec, name)]));
-            ports.extend(bound.flat_map(|port| names.iter().map(move |name| (port, name.clone()))));
-        }
-        self.containers_known.then_some(ports)
-    }
-
     /// Adds the published ports to the plan of ingress.
-    pub(super) fn plan_published(&self, node: NodeAddr, plan: &mut IngressPlan) {
-        let state = &self.ingress;
-        for record in state.local.values() {
+    pub(super) fn plan_published(&self, node: NodeAddr, members: &Members, plan: &mut IngressPlan) {
+        for record in self.local.values() {
             let Some(PublishedRecord { ports: all, .. }) = &record.published else {
                 continue;
             };
             for port in &all.ports {
-                let entry = state.published.get(&(all.home, port.public()));
-                if entry.is_some_and(|it| !it.is_left_to_engine(&state.table)) {
+                let entry = self.published.get(&(all.home, port.public()));
+                if entry.is_some_and(|it| !it.is_left_to_engine(&self.table)) {
                     let ports = plan.local_instances.entry(record.ip).or_default();
                     ports.insert(IngressPort::from(*port));
                 }
             }
         }
-        let is_connected = |node| self.is_connected(node);
-        for ((home, port), published) in &state.published {
-            if *home != node || published.is_left_to_engine(&state.table) {
+        let is_connected = |node| members.is_connected(node);
+        for ((home, port), published) in &self.published {
+            if *home != node || published.is_left_to_engine(&self.table) {
                 continue;
             }
             let mut host_ip = published.host_ip;
@@ -150,7 +142,7 @@ impl NodeView {
             let serves = |ingress: &PortEntry| {
                 ingress.has_passing_instance() || !published.entry.has_passing_instance()
             };
-            if published.ingress(&state.table).is_some_and(serves) {
+            if published.ingress(&self.table).is_some_and(serves) {
                 // Ingress selects the instances, and its label of the node still applies.
                 if !plan.addresses.contains(&Ipv4Net::default()) {
                     continue;
@@ -166,7 +158,7 @@ impl NodeView {
                 *port,
                 service.unit.as_ref().unwrap_or(&service.name).clone(),
             );
-            let holder = match &state.engine_ports {
+            let holder = match &self.engine_ports {
                 _ if !published.bound.is_empty() => PortHolder::Engine,
                 Some(bound) if !bound.contains(&own) => PortHolder::Overlay,
                 _ => PortHolder::Nobody,
@@ -175,4 +167,15 @@ impl NodeView {
             plan.published.insert(*port, binding);
         }
     }
+}
+
+/// Returns the ports that the engine binds for this node's containers, also for those that are stopped.
+pub(super) fn engine_ports(containers: &LocalContainers) -> Option<EnginePorts> {
+    let mut ports = EnginePorts::new();
+    for Container { spec, name, .. } in containers.with_public_ports() {
+        let bound = home_ports(spec).into_iter().flat_map(|it| it.bound);
+        let names = Vec::from_iter(spec.port_unit().into_iter().chain([spec.port_owner(name)]));
+        ports.extend(bound.flat_map(|port| names.iter().map(move |name| (port, name.clone()))));
+    }
+    containers.are_known().then_some(ports)
 }

@@ -5,26 +5,26 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::addr::is_application;
-use crate::cluster::record;
+use crate::cluster::records::record;
 use crate::discovery::Record;
 use crate::ingress::{ContainerRecord, InstanceState, PublicPort};
 use crate::{ContainerName, NodeAddr};
 
 /// Ports that a host does not forward, for one reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct HostProblem {
-    pub(super) ports: Vec<PublicPort>,
-    pub(super) reason: String,
-    pub(super) hint: String,
+pub(crate) struct HostProblem {
+    pub(crate) ports: Vec<PublicPort>,
+    pub(crate) reason: String,
+    pub(crate) hint: String,
 }
 
 /// The decoded records of all nodes.
 #[derive(Debug, Default)]
-pub(crate) struct IngressRecords {
+pub(super) struct IngressRecords {
     pub(super) containers: BTreeMap<(NodeAddr, ContainerName), ContainerRecord>,
     pub(super) problems: BTreeMap<NodeAddr, Vec<HostProblem>>,
     /// Whether an input of the table of ports has changed since it was built.
-    pub(crate) has_changed: bool,
+    pub(super) has_changed: bool,
 }
 
 impl IngressRecords {

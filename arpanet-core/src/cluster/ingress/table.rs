@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
 
-use super::published::{self, PublishedTable};
+use super::published::{PublishedTable, build_published};
 use super::records::IngressRecords;
 use crate::ingress::InstanceState::{Drained, Failing, Passing, Starting};
 use crate::ingress::{
@@ -13,7 +13,7 @@ use crate::ingress::{
 use crate::{ContainerName, Error, ErrorKind, NodeAddr};
 
 /// A container with its node.
-pub(super) type Request<'a> = (NodeAddr, &'a ContainerName, &'a ContainerRecord);
+pub(super) type PortRequest<'a> = (NodeAddr, &'a ContainerName, &'a ContainerRecord);
 
 /// A public port with the service that has it.
 #[derive(Debug)]
@@ -26,8 +26,8 @@ pub(super) type PortTable = BTreeMap<PublicPort, PortEntry>;
 
 /// Groups the containers by their public ports, each with its time and its own port.
 pub(super) fn by_port<'a>(
-    requests: impl Iterator<Item = Request<'a>>,
-) -> BTreeMap<PublicPort, Vec<(u64, u16, Request<'a>)>> {
+    requests: impl Iterator<Item = PortRequest<'a>>,
+) -> BTreeMap<PublicPort, Vec<(u64, u16, PortRequest<'a>)>> {
     let mut ports = BTreeMap::<_, Vec<_>>::new();
     for request in requests {
         for (port, time) in &request.2.ports {
@@ -38,14 +38,14 @@ pub(super) fn by_port<'a>(
     ports
 }
 
-pub(super) fn build(
-    requests: &[Request<'_>],
+pub(super) fn build_tables(
+    requests: &[PortRequest<'_>],
     records: &IngressRecords,
 ) -> (PortTable, PublishedTable) {
     let entries = by_port(requests.iter().copied()).into_iter();
     let entries = entries.filter_map(|(port, all)| Some((port, PortEntry::new(port, None, all)?)));
     let mut table: PortTable = entries.collect();
-    let mut published = published::build(requests.iter().copied());
+    let mut published = build_published(requests.iter().copied());
     for (node, problems) in &records.problems {
         let ports = problems
             .iter()
@@ -86,7 +86,7 @@ impl PortEntry {
     pub(super) fn new(
         port: PublicPort,
         home: Option<NodeAddr>,
-        mut requests: Vec<(u64, u16, Request<'_>)>,
+        mut requests: Vec<(u64, u16, PortRequest<'_>)>,
     ) -> Option<Self> {
         requests.sort_by_key(|(_, _, (node, name, _))| (*node, *name));
         let precedence = requests.iter().map(|(time, _, it)| (*time, &it.2.service));
@@ -150,7 +150,7 @@ impl PortEntry {
     /// Selects the best instances for a node. `is_connected` is false for nodes that are suspected, or have no direct connection.
     ///
     /// As on one engine, a published port also leads to a drained or failing instance, if there is no better one.
-    pub(super) fn targets(
+    pub(crate) fn targets(
         &self,
         local_node: NodeAddr,
         is_connected: impl Fn(NodeAddr) -> bool,

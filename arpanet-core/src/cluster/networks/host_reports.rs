@@ -1,19 +1,17 @@
 //! The records in which each node describes its host: its addresses, its own uses of 10.0.0.0/8, and the networks in which its engine differs.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::net::Ipv4Addr;
 
+use bytes::Bytes;
 use ipnet::Ipv4Net;
 use rangemap::RangeInclusiveSet;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cluster::{Cluster, NodeInner, record};
+use crate::cluster::records::record;
 use crate::network::{EngineDifference, HostPrefix};
 use crate::{AppNet, Error, ErrorKind, NodeAddr, Result};
-
-/// These fit into a record.
-const MAX_HOST_ADDRESSES: usize = 512;
 
 /// The latest reports of all nodes, including unreachable ones.
 #[derive(Debug, Default)]
@@ -24,7 +22,9 @@ pub(crate) struct HostReports {
     /// All addresses in the reports.
     addresses: RangeInclusiveSet<u32>,
     /// Whether a report has changed since the allocator has last checked.
-    pub(crate) have_changed: bool,
+    have_changed: bool,
+    /// The reports about this host that this process has published, by key.
+    published: BTreeMap<String, Bytes>,
 }
 
 fn bounds(cidr: Ipv4Net) -> std::ops::RangeInclusive<u32> {
@@ -70,7 +70,7 @@ impl HostReports {
     }
 
     /// Fails if a host uses addresses of `net` without arpanet2. The error names the widest such use.
-    pub(super) fn check_no_host_overlap(&self, net: AppNet) -> Result<()> {
+    pub(crate) fn check_no_host_overlap(&self, net: AppNet) -> Result<()> {
         let all = self.prefixes.iter();
         let all = all.flat_map(|(node, prefixes)| prefixes.iter().map(move |used| (node, used)));
         let cidr = net.cidr();
@@ -84,107 +84,28 @@ impl HostReports {
         Err(Error::new(ErrorKind::Conflict, message)
             .with_hint("choose another subnet, or omit it to get a free one"))
     }
-}
 
-/// Whether the items fit into a record.
-fn fits(items: &[impl Serialize]) -> bool {
-    record::encode(&items).is_ok_and(|value| value.len() <= record::MAX_VALUE_BYTES)
-}
-
-impl Cluster {
-    /// Publishes the addresses that this host uses without arpanet2. New networks avoid them.
-    ///
-    /// Replaces the previous list, and does nothing if it is the same. Call it again after each start of the node.
-    /// A list of more than about 150 items is published as fewer and wider prefixes.
-    ///
-    /// # Errors
-    /// Those of [`Discovery::publish`](crate::Discovery::publish).
-    pub async fn set_host_prefixes(&self, mut prefixes: Vec<HostPrefix>) -> Result<()> {
-        let mut prefix_len = 32;
-        while !fits(&prefixes) {
-            let widened = prefixes.iter().map(|used| {
-                let prefix_len = used.prefix.prefix_len().min(prefix_len);
-                Ipv4Net::new_assert(used.prefix.network(), prefix_len).trunc()
-            });
-            let merged = Ipv4Net::aggregate(&widened.collect()).into_iter();
-            prefixes = merged
-                .map(|prefix| HostPrefix::new(prefix, format!("routes in {prefix}")))
-                .collect();
-            prefix_len -= 1;
-        }
-        let key = record::HOST_PREFIXES_KEY;
-        self.node.publish_report(key, &prefixes).await
+    /// Whether the addresses in the reports have changed since the last call.
+    pub(crate) fn take_change(&mut self) -> bool {
+        take(&mut self.have_changed)
     }
 
-    /// Publishes the addresses of this host outside of the overlay, so that no untrusted container reaches them.
-    ///
-    /// Replaces the previous list, and does nothing if it is the same. Call it again after each start of the node. Items beyond 512 are omitted.
-    ///
-    /// # Errors
-    /// Those of [`Discovery::publish`](crate::Discovery::publish).
-    #[doc(hidden)]
-    pub async fn set_host_addresses(&self, addresses: &[Ipv4Addr]) -> Result<()> {
-        let published = &addresses[..addresses.len().min(MAX_HOST_ADDRESSES)];
-        self.node
-            .publish_report(record::HOST_ADDRESSES_KEY, published)
-            .await
+    /// Iterates over the addresses of all hosts outside of the overlay.
+    pub(crate) fn host_addresses(&self) -> impl Iterator<Item = Ipv4Addr> {
+        self.host_addresses.values().flatten().copied()
     }
 
-    /// Returns the addresses that the hosts have published, and those at which the nodes reach each other.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn host_addresses(&self) -> BTreeSet<Ipv4Addr> {
-        let view = self.node.view();
-        let endpoints =
-            view.members
-                .values()
-                .filter_map(|member| match member.endpoint?.ip().to_canonical() {
-                    IpAddr::V4(ip) => Some(ip),
-                    IpAddr::V6(_) => None,
-                });
-        let published = view.records.reports.host_addresses.values().flatten();
-        published.copied().chain(endpoints).collect()
+    /// Iterates over the networks in which an engine differs from the cluster.
+    pub(crate) fn differences(&self) -> impl Iterator<Item = &EngineDifference> {
+        self.differences.values().flatten()
     }
 
-    /// Publishes the networks in which the container engine of this host differs from the cluster. New networks avoid their subnets.
-    ///
-    /// Replaces the previous list, and does nothing if it is the same. Call it again after each start of the node.
-    /// Items beyond 16 KiB are omitted.
-    ///
-    /// # Errors
-    /// Those of [`Discovery::publish`](crate::Discovery::publish).
-    pub async fn set_engine_differences(&self, differences: &[EngineDifference]) -> Result<()> {
-        let mut count = differences.len();
-        while !fits(&differences[..count]) {
-            count -= count.div_ceil(10);
-        }
-        let key = record::ENGINE_NETWORKS_KEY;
-        self.node.publish_report(key, &differences[..count]).await
+    /// Returns the report with this key that this process has published last.
+    pub(crate) fn last_published(&self, key: &str) -> Option<&Bytes> {
+        self.published.get(key)
     }
-}
 
-impl NodeInner {
-    /// Publishes a list about this host, unless it is published already.
-    pub(crate) async fn publish_report(
-        &self,
-        key: &str,
-        items: &[impl Serialize + Sync],
-    ) -> Result<()> {
-        let value = record::encode(&items)?;
-        let is_current = {
-            let mut view = self.view();
-            let previous = view.published_reports.get(key).cloned();
-            view.records.reports.update(self.addr, key, &value);
-            match previous {
-                Some(previous) => previous == value,
-                // Discovery removes a record of the previous process unless it is published again.
-                None => items.is_empty() && view.records.get(self.addr, key).is_none(),
-            }
-        };
-        if !is_current && self.discovery.capabilities().records {
-            self.discovery.publish(key, value.clone()).await?;
-            self.view().published_reports.insert(key.to_owned(), value);
-        }
-        Ok(())
+    pub(crate) fn set_published(&mut self, key: &str, value: Bytes) {
+        self.published.insert(key.to_owned(), value);
     }
 }

@@ -9,19 +9,19 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::table::{NetworkEntry, NetworkTable, Origin};
-use crate::cluster::record::{self, DOCKER_NETWORK_PREFIX, NETWORK_PREFIX};
+use crate::cluster::records::{DOCKER_NETWORK_PREFIX, NETWORK_PREFIX, record};
 use crate::network::NetworkSettings;
 use crate::{AppNet, ServiceName};
 
 #[derive(Deserialize)]
-struct NameRecord {
+pub(crate) struct NameRecord {
     logical_time: u64,
     removed: bool,
     net: AppNet,
 }
 
 #[derive(Deserialize)]
-pub(super) struct DockerRecord {
+pub(crate) struct DockerRecord {
     number: u64,
     /// `None` if the network was removed.
     spec: Option<DockerSpec>,
@@ -38,11 +38,6 @@ struct DockerSpec {
 
 /// The field that marks a translation. Nodes with a table ignore such records, and the second release omits the field.
 const TRANSLATED_FIELD: &str = "translated";
-
-/// Whether a key belongs to a record of the second release.
-pub(crate) fn is_legacy_key(key: &str) -> bool {
-    key.starts_with(NETWORK_PREFIX) || key.starts_with(DOCKER_NETWORK_PREFIX)
-}
 
 /// Returns the keys of the records that describe these names and subnets.
 pub(crate) fn legacy_keys<'a>(
@@ -107,7 +102,7 @@ impl NetworkTable {
     }
 
     /// Adds a record of the second release. Ignores malformed ones, and those that repeat a known change.
-    pub(crate) fn merge_legacy_record(&mut self, key: &str, value: &[u8]) {
+    pub(super) fn merge_legacy_record(&mut self, key: &str, value: &[u8]) {
         let Some(entry) = parse(key, value) else {
             return;
         };

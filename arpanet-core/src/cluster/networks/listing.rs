@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::legacy::DockerRecord;
+use super::state::Networks;
 use super::table::{NetworkEntry, NetworkTable, Origin};
 use crate::AppNet;
-use crate::cluster::{Cluster, record};
+use crate::cluster::records::{RecordIndex, record};
 use crate::network::{NetworkProblem, NetworkStatus};
 
 fn overlap_problems(table: &NetworkTable, entry: &NetworkEntry) -> Vec<NetworkProblem> {
@@ -30,12 +31,10 @@ fn overlap_problems(table: &NetworkTable, entry: &NetworkEntry) -> Vec<NetworkPr
     others.map(describe).collect()
 }
 
-impl Cluster {
+impl Networks {
     /// Returns all networks, sorted by name. This includes removed ones that an engine retains for its containers.
-    #[must_use]
-    pub fn network_list(&self) -> Vec<NetworkStatus> {
-        let view = self.node.view();
-        let table = &view.records.networks;
+    pub(crate) fn list(&self, records: &RecordIndex) -> Vec<NetworkStatus> {
+        let table = &self.table;
         let mut list: BTreeMap<(String, AppNet), NetworkStatus> = BTreeMap::new();
         for entry in table.live_nets().flat_map(|net| table.current_at(net)) {
             let status = NetworkStatus {
@@ -47,7 +46,7 @@ impl Cluster {
             };
             list.insert((entry.name.clone(), entry.net), status);
         }
-        let reported = view.records.reports.differences.iter();
+        let reported = self.reports.differences.iter();
         let reported = reported.flat_map(|(node, differences)| {
             differences.iter().map(|difference| {
                 let problem = difference.problem.as_ref();
@@ -55,9 +54,7 @@ impl Cluster {
                 (difference.name.clone(), difference.net, problem)
             })
         });
-        let legacy = view
-            .records
-            .shared_with_prefix(record::DOCKER_NETWORK_PREFIX);
+        let legacy = records.shared_with_prefix(record::DOCKER_NETWORK_PREFIX);
         let legacy = legacy.filter_map(|(net, record)| {
             let name = record::decode::<DockerRecord>(&record.value)?.retained_as?;
             Some((name, net.parse().ok()?, None))
@@ -73,25 +70,5 @@ impl Cluster {
             status.problems.extend(problem);
         }
         list.into_values().collect()
-    }
-
-    /// Returns the subnets of all networks, and of the removed ones that an engine retains.
-    #[must_use]
-    pub fn network_subnets(&self) -> Vec<AppNet> {
-        let view = self.node.view();
-        let differences = view.records.reports.differences.values().flatten();
-        let retained = differences.map(|difference| difference.net);
-        view.records.networks.live_nets().chain(retained).collect()
-    }
-
-    /// Returns the subnet under which an engine retains a removed network, unless a network has taken it since.
-    #[must_use]
-    pub fn retained_subnet(&self, name: &str) -> Option<AppNet> {
-        let view = self.node.view();
-        let differences = view.records.reports.differences.values().flatten();
-        differences
-            .filter(|difference| difference.name == name)
-            .map(|difference| difference.net)
-            .find(|net| !view.records.networks.has_live_overlap(*net))
     }
 }

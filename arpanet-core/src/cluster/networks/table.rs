@@ -6,15 +6,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
-use std::ops::Bound::{Excluded, Unbounded};
 
-use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
+use crate::addresses::overlap::find_overlapping;
 use crate::admission::address_set::block_of;
-use crate::cluster::multimap::remove_from;
-use crate::cluster::record;
+use crate::cluster::records::record;
 use crate::network::{Network, NetworkId, NetworkSettings, is_default};
+use crate::support::multimap::remove_from;
 use crate::{AppNet, NodeAddr};
 
 /// Removed networks that each of the 256 buckets keeps. A node that has missed an older removal restores that network.
@@ -302,7 +301,7 @@ impl NetworkTable {
     }
 
     /// Returns the networks with a subnet. There are several only if they were created without knowledge of each other.
-    pub(crate) fn current_at(&self, net: AppNet) -> impl Iterator<Item = &NetworkEntry> {
+    pub(super) fn current_at(&self, net: AppNet) -> impl Iterator<Item = &NetworkEntry> {
         let live = self.lookup(self.live_by_net.get(&net));
         live.filter(|entry| self.is_current(entry))
     }
@@ -341,10 +340,10 @@ impl NetworkTable {
     }
 
     /// Iterates over the networks that overlap `net`, or have it as their subnet.
-    pub(crate) fn overlapping(&self, net: AppNet) -> impl Iterator<Item = &NetworkEntry> {
+    pub(super) fn overlapping(&self, net: AppNet) -> impl Iterator<Item = &NetworkEntry> {
         let within = self.live_by_net.range(net..).map(|(other, _)| *other);
         let within = within.take_while(move |other| other.overlaps(net));
-        supernets(net)
+        net.supernets()
             .chain(within)
             .flat_map(|other| self.current_at(other))
     }
@@ -352,25 +351,6 @@ impl NetworkTable {
 
 pub(super) fn encode(entry: &NetworkEntry) -> String {
     record::to_canonical_json(entry)
-}
-
-fn supernets(net: AppNet) -> impl Iterator<Item = AppNet> {
-    let wider = std::iter::successors(net.cidr().supernet(), Ipv4Net::supernet);
-    wider
-        .take_while(|cidr| cidr.prefix_len() >= 16)
-        .filter_map(|cidr| AppNet::new(cidr).ok())
-}
-
-/// Returns a key that overlaps `net` and differs from it.
-pub(crate) fn find_overlapping<V>(nets: &BTreeMap<AppNet, V>, net: AppNet) -> Option<AppNet> {
-    // Subnets follow their network in the order of the keys.
-    let next = nets
-        .range((Excluded(net), Unbounded))
-        .next()
-        .map(|(next, _)| *next);
-    supernets(net)
-        .find(|other| nets.contains_key(other))
-        .or(next.filter(|next| next.overlaps(net)))
 }
 
 #[cfg(test)]

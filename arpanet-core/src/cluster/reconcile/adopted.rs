@@ -3,24 +3,21 @@
 //! Containers survive a restart of the agent. Until the engine has listed them, their addresses stay attached and claimed,
 //! and their services stay registered.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::task::JoinSet;
 
+use super::applied::{Attachments, ContainerPass};
+use super::report::ReconcileReport;
 use super::writes::{Subject, Writes};
-use super::{AppliedState, ReconcileReport, desired_state};
-use crate::cluster::NodeInner;
-use crate::cluster::ipam::{active_namespace, effective_addresses};
-use crate::cluster::node_view::NodeView;
+use crate::cluster::containers::{LocalContainers, active_namespace, effective_addresses};
+use crate::cluster::traffic::is_instance_of;
 use crate::discovery::{Health, Instance, Selector};
 use crate::overlay::{AttachAddr, Attachment};
 use crate::task::JoinSetExt;
 use crate::watch::Change;
-use crate::{ContainerName, InstanceId, NodeAddr, Result};
-
-/// Containers and their addresses that an earlier process has attached.
-type Attachments = BTreeSet<(ContainerName, AttachAddr)>;
+use crate::{InstanceId, NodeAddr, Result};
 
 /// Returns the instances that the attached containers provide.
 fn adopted_instances(
@@ -34,49 +31,43 @@ fn adopted_instances(
         .filter(|instance| {
             let mut attached = attached.iter();
             attached.any(|(container, addr)| {
-                desired_state::is_instance_of(local_node, container, addr.ip(local_node), instance)
+                is_instance_of(local_node, container, addr.ip(local_node), instance)
             })
         })
         .collect()
 }
 
-impl NodeView {
-    /// Returns the attachments that the running containers need, by their addresses. Containers in conflict share an address.
-    fn needed_attachments(&self) -> BTreeMap<AttachAddr, Vec<Attachment>> {
-        let mut needed = BTreeMap::<_, Vec<_>>::new();
-        for (name, container) in self.containers.iter() {
-            let Some(namespace) = active_namespace(container) else {
-                continue;
-            };
-            let addrs = effective_addresses(&container.spec).into_iter();
-            let addrs = addrs.map(|(addr, _)| AttachAddr::Application(addr));
-            for addr in addrs.chain(container.spec.plugin.map(AttachAddr::Plugin)) {
-                let attachment = Attachment::new(name.clone(), namespace.clone(), addr);
-                needed.entry(addr).or_default().push(attachment);
-            }
+/// Returns the attachments that the running containers need, by their addresses. Containers in conflict share an address.
+fn needed_attachments(containers: &LocalContainers) -> BTreeMap<AttachAddr, Vec<Attachment>> {
+    let mut needed = BTreeMap::<_, Vec<_>>::new();
+    for (name, container) in containers.iter() {
+        let Some(namespace) = active_namespace(container) else {
+            continue;
+        };
+        let addrs = effective_addresses(&container.spec).into_iter();
+        let addrs = addrs.map(|(addr, _)| AttachAddr::Application(addr));
+        for addr in addrs.chain(container.spec.plugin.map(AttachAddr::Plugin)) {
+            let attachment = Attachment::new(name.clone(), namespace.clone(), addr);
+            needed.entry(addr).or_default().push(attachment);
         }
-        needed
     }
+    needed
 }
 
-impl NodeInner {
+impl ContainerPass<'_> {
     /// Applies the renamings that the earlier process has missed, for example in a deploy.
     ///
     /// A renamed container would otherwise count as new. Its link would go down for a moment, and its health would begin as starting.
-    pub(super) async fn rename_adopted(
-        &self,
-        applied: &mut AppliedState,
-        report: &mut ReconcileReport,
-    ) {
-        if !self.overlay.capabilities().redirects {
+    pub(super) async fn rename_adopted(&mut self, report: &mut ReconcileReport) {
+        if !self.node.overlay.capabilities().redirects {
             return;
         }
-        let needed = self.view().needed_attachments();
-        for (earlier, addr) in applied.adopted_attachments() {
+        let needed = needed_attachments(&self.node.view().containers);
+        for (earlier, addr) in self.applied.adopted_attachments() {
             if let Some([attachment]) = needed.get(&addr).map(Vec::as_slice)
                 && attachment.container != earlier
             {
-                report.add_result(self.reattach_address(applied, &earlier, attachment).await);
+                report.add_result(self.reattach_address(&earlier, attachment).await);
             }
         }
     }
@@ -84,22 +75,16 @@ impl NodeInner {
     /// Publishes the claims and instances of attached containers again.
     ///
     /// Other nodes need the claims to route packets, and discovery removes instances that are not renewed.
-    pub(crate) async fn republish_adopted(
-        &self,
-        applied: &mut AppliedState,
-        report: &mut ReconcileReport,
-    ) {
-        let attached = applied.adopted_attachments();
+    pub(super) async fn republish_adopted(&mut self, report: &mut ReconcileReport) {
+        let attached = self.applied.adopted_attachments();
         if attached.is_empty() {
             return;
         }
-        if !applied.adopted_instances_registered {
-            let result = self
-                .register_adopted_instances(applied, &attached, report)
-                .await;
+        if !self.applied.adopted_instances_registered {
+            let result = self.register_adopted_instances(&attached, report).await;
             report.add_result(result);
         }
-        if !self.discovery.capabilities().records {
+        if !self.node.discovery.capabilities().records {
             return;
         }
         let mut writes = Writes::default();
@@ -107,50 +92,40 @@ impl NodeInner {
             let AttachAddr::Application(addr) = addr else {
                 continue;
             };
-            let claim = self.view().adopted_claim(self.addr, addr);
+            let claim = self.node.view().host_claims().adopted_claim(addr);
             if let Some(claim) = claim {
-                self.add_claim(&mut writes, applied, report, &claim, Subject::Other);
+                writes.add_claim(self.node, self.applied, report, &claim, Subject::Other);
             }
         }
-        self.write(writes, applied, report).await;
+        self.write(writes, report).await;
     }
 
     async fn register_adopted_instances(
-        &self,
-        applied: &mut AppliedState,
+        &mut self,
         attached: &Attachments,
         report: &mut ReconcileReport,
     ) -> Result<()> {
-        let mut watch = self.discovery.watch(Selector::All).await?;
+        let mut watch = self.node.discovery.watch(Selector::All).await?;
         let instances = match watch.try_next() {
             Some(Some(Change::Snapshot(instances))) => instances,
             _ => BTreeMap::new(),
         };
         if watch.try_next() == Some(Some(Change::Stale)) {
             // The catalog has not started yet. After its start, it removes old instances within seconds.
-            let wake_reconciler = Arc::clone(&self.wake_reconciler);
-            applied.catalog_wait = JoinSet::new();
-            applied.catalog_wait.spawn_boxed(async move {
+            let wake_reconciler = Arc::clone(&self.node.wake_reconciler);
+            self.applied.catalog_wait = JoinSet::new();
+            self.applied.catalog_wait.spawn_boxed(async move {
                 while !matches!(watch.next().await, None | Some(Change::Fresh)) {}
                 wake_reconciler.notify_one();
             });
             return Ok(());
         }
         let mut writes = Writes::default();
-        for instance in adopted_instances(instances, self.addr, attached) {
-            writes.register(applied, instance, Subject::Other);
+        for instance in adopted_instances(instances, self.node.addr, attached) {
+            writes.register(self.applied, instance, Subject::Other);
         }
-        applied.adopted_instances_registered = self.write(writes, applied, report).await;
+        self.applied.adopted_instances_registered = self.write(writes, report).await;
         Ok(())
-    }
-}
-
-impl AppliedState {
-    /// Returns the addresses that an earlier process has attached, and this one has not attached again.
-    fn adopted_attachments(&self) -> Attachments {
-        let attached = self.attached.iter();
-        let remaining = attached.filter(|(_, namespace)| namespace.is_none());
-        remaining.map(|(key, _)| key.clone()).collect()
     }
 }
 

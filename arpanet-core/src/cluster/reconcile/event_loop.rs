@@ -9,17 +9,19 @@ use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::external_containers::assign_requested_addresses;
+use super::ingress_monitor::spawn_ingress_monitor;
+use super::reconciler::Reconciler;
+use super::resolvers::RETRY_INTERVAL;
 use crate::admission::ClusterKeys;
-use crate::application::INVENTORY_PREFIX;
-use crate::cluster::{ClusterEvent, NodeInner};
+use crate::cluster::event::ClusterEvent;
+use crate::cluster::node::NodeContext;
+use crate::cluster::records::record;
 use crate::discovery::{Member, Record, RecordKey};
-use crate::runtime::{Container, Runtime};
+use crate::runtime::Container;
 use crate::task::spawn_boxed;
 use crate::watch::{Change, Watch};
-use crate::{ContainerName, Error, ErrorKind, NodeAddr, Result};
-
-/// Interval between attempts after a failure.
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+use crate::{ContainerName, Error, ErrorKind, NodeAddr, Result, Runtime};
 
 /// Time that startup first waits for the list of containers.
 ///
@@ -79,7 +81,7 @@ enum ContainerSource {
 }
 
 impl ContainerSource {
-    fn connect(runtime: &Arc<dyn Runtime>) -> Self {
+    pub(crate) fn connect(runtime: &Arc<dyn Runtime>) -> Self {
         let runtime = Arc::clone(runtime);
         Self::Connecting(Box::pin(async move { runtime.watch().await }))
     }
@@ -123,7 +125,7 @@ fn apply_pending<K: Ord + Clone, V: Clone>(
 }
 
 impl WatchedSources {
-    async fn changed(&mut self) -> Result<()> {
+    pub(crate) async fn changed(&mut self) -> Result<()> {
         tokio::select! {
             () = self.members.ready() => Ok(()),
             () = ready(self.records.as_ref()) => Ok(()),
@@ -139,7 +141,7 @@ impl WatchedSources {
     }
 
     /// Applies all available changes, so that one reconciliation handles them. Returns `false` if a watch is closed.
-    fn apply_pending(&mut self, node: &NodeInner) -> bool {
+    fn apply_pending(&mut self, node: &NodeContext) -> bool {
         let mut view = node.view();
         let records = self.records.as_mut().is_none_or(|records| {
             apply_pending(records, |change| view.apply_record_change(change))
@@ -147,69 +149,79 @@ impl WatchedSources {
         let containers = match &mut self.containers {
             ContainerSource::Connected(watch) => {
                 let open = apply_pending(watch, |change| view.apply_container_change(change));
-                view.update_containers_known();
+                view.containers.mark_known();
                 open
             }
             _ => true,
         };
         if let Some(keys) = &mut self.keys {
-            view.keys = Some(keys.borrow_and_update().clone());
+            view.members
+                .set_cluster_keys(keys.borrow_and_update().clone());
         }
-        apply_pending(&mut self.members, |change| view.apply_member_change(change))
-            && records
+        apply_pending(&mut self.members, |change| {
+            view.members.apply_change(change)
+        }) && records
             && containers
     }
 }
 
-impl NodeInner {
+impl Reconciler {
     /// Waits until the containers of this host are known, for a limited time.
-    pub(crate) async fn wait_for_containers(&self) {
+    pub(crate) async fn wait_for_containers(&self, limit: Duration) {
         // The node starts without the list after a timeout.
         let mut synced = self.containers_synced.subscribe();
-        let _ = timeout(self.runtime_timeout, synced.wait_for(|synced| *synced)).await;
+        let _ = timeout(limit, synced.wait_for(|synced| *synced)).await;
     }
 
     /// Starts the reconciler task. When this returns, the first reconciliation has finished.
-    pub(crate) async fn spawn_reconciler(self: &Arc<Self>) -> Result<AbortHandle> {
-        let is_of_endpoint = |(_, key): &(NodeAddr, RecordKey)| key.starts_with(INVENTORY_PREFIX);
+    pub(crate) async fn spawn(self: &Arc<Self>) -> Result<AbortHandle> {
+        let is_foreign = |(_, key): &(NodeAddr, RecordKey)| !record::is_known_key(key);
         let mut sources = WatchedSources {
-            members: self.discovery.watch_members().await?,
-            records: match self.discovery.capabilities().records {
+            members: self.node.discovery.watch_members().await?,
+            records: match self.node.discovery.capabilities().records {
                 true => Some(
-                    self.discovery
+                    self.node
+                        .discovery
                         .watch_records("")
                         .await?
-                        .ignoring(is_of_endpoint),
+                        .ignoring(is_foreign),
                 ),
                 false => None,
             },
             containers: self
+                .node
                 .runtime
                 .as_ref()
                 .map_or(ContainerSource::None, ContainerSource::connect),
-            keys: match self.discovery.capabilities().key_rotation {
-                true => Some(self.discovery.watch_keys().await?),
+            keys: match self.node.discovery.capabilities().key_rotation {
+                true => Some(self.node.discovery.watch_keys().await?),
                 false => None,
             },
-            wake_reconciler: Arc::clone(&self.wake_reconciler),
+            wake_reconciler: Arc::clone(&self.node.wake_reconciler),
         };
-        if self.runtime.is_some() {
+        if self.node.runtime.is_some() {
             // After a timeout, the list arrives later.
             timeout(FIRST_LIST_TIMEOUT, sources.containers.ready())
                 .await
                 .unwrap_or(Ok(()))?;
         }
-        sources.apply_pending(self);
-        self.view().adopt_reservations(self.addr);
-        self.view().adopt_last_runs(self.addr);
+        sources.apply_pending(&self.node);
+        self.node.view().host_claims().adopt_reservations();
+        {
+            let view = &mut *self.node.view();
+            view.local_claims
+                .restarts
+                .adopt_last_runs(self.node.addr, &view.claims);
+        }
         // Stops the health checks when the task ends or startup is cancelled.
-        let check_runner = self.spawn_check_runner();
+        let check_runner = self.checks.spawn();
         let mut reported = KnownProblems::default();
         let needs_retry = self.reconcile_and_report(&mut reported).await;
         self.containers_synced.send_replace(sources.are_connected());
-        let (node, ingress_monitor) = (Arc::downgrade(self), self.spawn_ingress_monitor());
+        let ingress_monitor = spawn_ingress_monitor(&self.node, self.accepts_ports.subscribe());
+        let reconciler = Arc::downgrade(self);
         let task = async move {
-            run_reconciler(node, sources, reported, needs_retry).await;
+            run_reconciler(reconciler, sources, reported, needs_retry).await;
             drop((check_runner, ingress_monitor));
         };
         Ok(spawn_boxed(task).abort_handle())
@@ -219,10 +231,16 @@ impl NodeInner {
     ///
     /// `reported` has the problems that were reported before. Returns whether to retry soon, even if nothing changes.
     async fn reconcile_and_report(&self, reported: &mut KnownProblems) -> bool {
-        let (assignment_errors, waiting) = self.assign_requested_addresses().await;
+        let (assignment_errors, waiting) = assign_requested_addresses(&self.node).await;
         let mut report = self.reconcile().await;
-        self.view().record_container_addresses();
-        report.add_result(self.save_current_ipam_state());
+        {
+            let view = &mut *self.node.view();
+            if view.containers.take_address_change() {
+                view.local_claims
+                    .record_container_addresses(&view.containers);
+            }
+        }
+        report.add_result(self.node.save_current_ipam_state());
         let describe = |(name, error): (&ContainerName, &Error)| match error.hint() {
             None => format!("container {name}: {error}"),
             Some(hint) => format!("container {name}: {error} ({hint})"),
@@ -244,22 +262,24 @@ impl NodeInner {
                 .map(Error::message_with_causes),
         );
         problems.extend(
-            self.view()
+            self.node
+                .view()
+                .containers
                 .label_problems()
                 .map(|(name, problem)| format!("container {name}: {problem}")),
         );
-        problems.extend(self.view().ingress.warnings(self.addr));
-        if self.runtime.is_some() && !self.view().containers_known {
+        problems.extend(self.node.view().ingress.warnings(self.node.addr));
+        if self.node.lacks_containers() {
             let message = "the container engine is not available; existing containers keep their addresses and services";
             problems.insert(message.to_owned());
         }
         for message in problems.difference(&reported.warnings) {
-            self.emit(ClusterEvent::Warning {
+            self.node.emit(ClusterEvent::Warning {
                 message: message.clone(),
             });
         }
         reported.warnings = problems;
-        self.reconcile_count.send_modify(|count| *count += 1);
+        self.node.reconcile_count.send_modify(|count| *count += 1);
         !report.is_ok()
             || waiting
             || report.needs_retry
@@ -269,7 +289,7 @@ impl NodeInner {
 
 /// Runs until a watch is closed or the node is dropped. The task does not keep the node alive.
 async fn run_reconciler(
-    node: Weak<NodeInner>,
+    reconciler: Weak<Reconciler>,
     mut sources: WatchedSources,
     mut reported: KnownProblems,
     mut needs_retry: bool,
@@ -283,7 +303,10 @@ async fn run_reconciler(
         } else {
             sources.changed().await
         };
-        let Some(node) = node.upgrade() else { return };
+        let Some(reconciler) = reconciler.upgrade() else {
+            return;
+        };
+        let node = &reconciler.node;
         if let Err(error) = change {
             let message = format!("could not watch the containers of this host: {error}");
             node.emit(ClusterEvent::Warning { message });
@@ -295,7 +318,7 @@ async fn run_reconciler(
                 }))
             });
         }
-        if !sources.apply_pending(&node) {
+        if !sources.apply_pending(node) {
             return;
         }
         let deadline = Instant::now() + HANDOVER_TIMEOUT;
@@ -303,12 +326,12 @@ async fn run_reconciler(
             && let ContainerSource::Connected(containers) = &sources.containers
             && timeout_at(deadline, containers.ready()).await.is_ok()
         {
-            if !sources.apply_pending(&node) {
+            if !sources.apply_pending(node) {
                 return;
             }
         }
-        needs_retry = node.reconcile_and_report(&mut reported).await;
-        node.containers_synced.send_if_modified(|synced| {
+        needs_retry = reconciler.reconcile_and_report(&mut reported).await;
+        reconciler.containers_synced.send_if_modified(|synced| {
             !std::mem::replace(synced, *synced || sources.are_connected())
         });
     }

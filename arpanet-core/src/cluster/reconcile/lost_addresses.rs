@@ -1,104 +1,33 @@
 //! Reports the addresses of the containers of a failed host to the overlay, so that their clients do not wait for a timeout.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeMap;
 
-use tokio::time::Instant;
-
-use super::ReconcileReport;
-use crate::cluster::NodeInner;
-use crate::cluster::node_view::NodeView;
-use crate::discovery::MemberState;
+use super::report::ReconcileReport;
+use crate::AppAddr;
+use crate::cluster::node::NodeContext;
+use crate::cluster::traffic::LostAddresses;
 use crate::overlay::AddressLoss;
-use crate::{AppAddr, NodeAddr};
 
-/// Time for which an address is reported after the return of its node. The engine can start its containers much later.
-const WATCH_TIME: Duration = Duration::from_secs(300);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    /// The node with its claim is down.
-    Down(NodeAddr),
-    Unclaimed,
-    Claimed,
-}
-
-/// The addresses whose node is down, or has been so lately.
+/// The lost addresses that the overlay has.
 #[derive(Debug, Default)]
-pub(super) struct LostAddresses {
-    /// The phase of each address, and its start.
-    phases: BTreeMap<AppAddr, (Phase, Instant)>,
-    /// What the overlay has. `None` if that is unknown.
-    applied: Option<BTreeMap<AppAddr, AddressLoss>>,
+pub(super) struct AppliedLosses {
+    lost: LostAddresses,
+    /// `None` if that is unknown.
+    installed: Option<BTreeMap<AppAddr, AddressLoss>>,
 }
 
-impl LostAddresses {
-    fn update_phases(&mut self, view: &NodeView) {
-        let down = (view.members.values()).filter(|member| member.state == MemberState::Down);
-        let claims = down.flat_map(|member| view.records.held_claims(member.node));
-        let mut current =
-            BTreeMap::from_iter(claims.map(|claim| (claim.addr, Phase::Down(claim.node))));
-        for addr in self.phases.keys() {
-            let phase = match view.records.claims_in(addr.ip().into()).next() {
-                Some(_) => Phase::Claimed,
-                None => Phase::Unclaimed,
-            };
-            current.entry(*addr).or_insert(phase);
-        }
-        for (addr, phase) in current {
-            let entry = self.phases.entry(addr).or_insert((phase, Instant::now()));
-            if entry.0 != phase {
-                *entry = (phase, Instant::now());
-            }
-        }
-        self.phases.retain(|_, (phase, since)| {
-            matches!(phase, Phase::Down(_)) || since.elapsed() < WATCH_TIME
-        });
-    }
-
-    /// Returns the losses, and whether one of them changes after some time.
-    fn losses(&self, view: &NodeView) -> (BTreeMap<AppAddr, AddressLoss>, bool) {
-        let (mut losses, mut is_waiting) = (BTreeMap::new(), false);
-        if self.phases.is_empty() {
-            return (losses, is_waiting);
-        }
-        let successors = view.records.claims_with_former_addresses();
-        let redirected = BTreeSet::from_iter(successors.flat_map(|it| &it.former_addresses));
-        for (addr, (phase, since)) in &self.phases {
-            let mut claims = view.records.claims_in(addr.ip().into());
-            let is_given_up = redirected.contains(&addr.ip())
-                || claims.any(|claim| view.records.is_of_hidden(claim));
-            // A restarting agent is down for a moment, and then lacks its claims for some seconds.
-            let is_final = since.elapsed() >= MemberState::RESTART_TIME;
-            is_waiting |= !is_final && (is_given_up || *phase == Phase::Unclaimed);
-            let loss = match *phase {
-                Phase::Claimed => AddressLoss::Returned,
-                Phase::Down(node) if !(is_given_up && is_final) => AddressLoss::Unreachable(node),
-                _ if is_final => AddressLoss::Ended,
-                _ => continue,
-            };
-            losses.insert(*addr, loss);
-        }
-        (losses, is_waiting)
-    }
-}
-
-impl NodeInner {
-    pub(super) async fn reconcile_lost_addresses(
-        &self,
-        lost: &mut LostAddresses,
-        report: &mut ReconcileReport,
-    ) {
+impl AppliedLosses {
+    pub(crate) async fn reconcile(&mut self, node: &NodeContext, report: &mut ReconcileReport) {
         let (losses, is_waiting) = {
-            let view = self.view();
-            lost.update_phases(&view);
-            lost.losses(&view)
+            let view = node.view();
+            self.lost.update_phases(&view.members, &view.claims);
+            self.lost.losses(&view.claims)
         };
         report.needs_retry |= is_waiting;
-        if self.overlay.capabilities().redirects && lost.applied.as_ref() != Some(&losses) {
-            lost.applied = None;
-            let result = self.overlay.set_lost_addresses(&losses).await;
-            lost.applied = result.is_ok().then_some(losses);
+        if node.overlay.capabilities().redirects && self.installed.as_ref() != Some(&losses) {
+            self.installed = None;
+            let result = node.overlay.set_lost_addresses(&losses).await;
+            self.installed = result.is_ok().then_some(losses);
             report.add_result(result);
         }
     }

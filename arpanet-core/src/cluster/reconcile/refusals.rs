@@ -5,8 +5,8 @@
 use std::collections::HashSet;
 
 use crate::Result;
-use crate::cluster::NodeInner;
-use crate::cluster::ipam::effective_addresses;
+use crate::cluster::containers::effective_addresses;
+use crate::cluster::node::NodeContext;
 use crate::overlay::NetNamespace;
 use crate::runtime::Container;
 
@@ -18,14 +18,14 @@ pub(super) struct AppliedRefusals {
     is_current: bool,
 }
 
-impl NodeInner {
-    pub(super) async fn reconcile_refusals(&self, applied: &mut AppliedRefusals) -> Result<()> {
-        if !self.overlay.capabilities().redirects {
+impl AppliedRefusals {
+    pub(crate) async fn reconcile(&mut self, node: &NodeContext) -> Result<()> {
+        if !node.overlay.capabilities().redirects {
             return Ok(());
         }
         let (hidden, earlier) = {
-            let view = self.view();
-            if !(view.hidden_containers_known && view.containers_known) {
+            let view = node.view();
+            if !(view.claims.are_hidden_known() && view.containers.are_known()) {
                 return Ok(());
             }
             let namespace = |container: &Container| {
@@ -33,21 +33,21 @@ impl NodeInner {
                 container.namespace.clone().filter(|_| has_address)
             };
             let containers = view.containers.values();
-            let hidden = containers.filter(|it| view.is_hidden(self.addr, &it.name));
-            let earlier = match applied.is_current {
-                true => applied.namespaces.clone(),
+            let hidden = containers.filter(|it| view.claims.is_hidden(node.addr, &it.name));
+            let earlier = match self.is_current {
+                true => self.namespaces.clone(),
                 false => view.containers.values().filter_map(namespace).collect(),
             };
             (HashSet::from_iter(hidden.filter_map(namespace)), earlier)
         };
         for namespace in earlier.difference(&hidden) {
-            self.overlay.refuse_connections(namespace, false).await?;
-            applied.namespaces.remove(namespace);
+            node.overlay.refuse_connections(namespace, false).await?;
+            self.namespaces.remove(namespace);
         }
-        applied.is_current = true;
-        for namespace in &hidden - &applied.namespaces {
-            self.overlay.refuse_connections(&namespace, true).await?;
-            applied.namespaces.insert(namespace);
+        self.is_current = true;
+        for namespace in &hidden - &self.namespaces {
+            node.overlay.refuse_connections(&namespace, true).await?;
+            self.namespaces.insert(namespace);
         }
         Ok(())
     }

@@ -5,22 +5,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::desired_state::DesiredContainer;
-use super::{AppliedState, ReconcileReport};
-use crate::addr::ROUTER_ADDRESS;
-use crate::cluster::NodeInner;
+use super::applied::AppliedContainers;
+use crate::cluster::node::NodeContext;
+use crate::cluster::traffic::DesiredContainer;
 use crate::overlay::{AttachAddr, NetNamespace};
-use crate::runtime::{Container, ContainerState, ResolverConfig};
+use crate::runtime::{ContainerState, ResolverConfig};
 use crate::task::spawn_boxed;
 use crate::{ContainerName, Error, ErrorKind, Result, Runtime};
 
 /// The DNS servers that a container should use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum ResolverTarget {
+pub(super) enum ResolverTarget {
     /// The router. It must be set again after a restart, which changes the namespace. It must also be set when the addresses
     /// change, because engines rewrite the configuration when a container joins a network.
     Router(NetNamespace, BTreeSet<AttachAddr>),
@@ -38,26 +38,47 @@ enum UpdateProgress {
 }
 
 #[derive(Debug)]
-struct ResolverEntry {
+pub(crate) struct ResolverEntry {
     target: ResolverTarget,
     progress: UpdateProgress,
 }
 
 /// The DNS configuration of all containers. Clones share the same state.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct ContainerResolvers {
     entries: Arc<Mutex<BTreeMap<ContainerName, ResolverEntry>>>,
-    /// Containers whose update has failed. The reconciler clears this.
-    pub(super) failed: Arc<Mutex<BTreeSet<ContainerName>>>,
+    /// Containers whose update has failed.
+    failed: Arc<Mutex<BTreeSet<ContainerName>>>,
+    runtime: Option<Arc<dyn Runtime>>,
+    router: ResolverConfig,
+    wake_reconciler: Arc<Notify>,
 }
 
+/// Interval between attempts after a failure.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 impl ContainerResolvers {
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<ContainerName, ResolverEntry>> {
+    pub(super) fn new(node: &NodeContext) -> Self {
+        Self {
+            entries: Arc::default(),
+            failed: Arc::default(),
+            runtime: node.runtime.clone(),
+            router: node.resolver(),
+            wake_reconciler: Arc::clone(&node.wake_reconciler),
+        }
+    }
+
+    pub(crate) fn entries(&self) -> MutexGuard<'_, BTreeMap<ContainerName, ResolverEntry>> {
         self.entries.lock()
     }
 
-    pub(super) fn containers(&self) -> Vec<ContainerName> {
+    pub(crate) fn containers(&self) -> Vec<ContainerName> {
         self.entries().keys().cloned().collect()
+    }
+
+    /// Returns the containers whose update has failed since the last call.
+    pub(super) fn take_failed(&self) -> BTreeSet<ContainerName> {
+        std::mem::take(&mut self.failed.lock())
     }
 
     pub(crate) fn clear(&self) {
@@ -73,91 +94,18 @@ impl ContainerResolvers {
         }
     }
 
-    fn take_if_done(&self, name: &ContainerName) -> Option<ResolverEntry> {
+    pub(super) fn take_if_done(&self, name: &ContainerName) -> Option<ResolverEntry> {
         let mut entries = self.entries();
         let is_done = matches!(entries.get(name)?.progress, UpdateProgress::Done);
         is_done.then(|| entries.remove(name)).flatten()
     }
 
     /// Marks a detached container, so that its original DNS servers are restored if it has no other address.
-    pub(crate) fn mark_unknown(&self, name: &ContainerName) {
+    pub(super) fn mark_unknown(&self, name: &ContainerName) {
         self.entries().entry(name.clone()).or_insert(ResolverEntry {
             target: ResolverTarget::Unknown,
             progress: UpdateProgress::Done,
         });
-    }
-}
-
-/// Updates one container, and repeats the update if the target changes meanwhile.
-struct ResolverUpdater {
-    resolvers: ContainerResolvers,
-    runtime: Arc<dyn Runtime>,
-    router: ResolverConfig,
-    name: ContainerName,
-    wake_reconciler: Arc<Notify>,
-}
-
-impl ResolverUpdater {
-    async fn run(self) {
-        loop {
-            let Some(target) = self.target() else { return };
-            let router = matches!(target, ResolverTarget::Router(..)).then(|| self.router.clone());
-            let result = set_resolver(&*self.runtime, &self.name, router).await;
-            if result.is_err() {
-                // The reconciler starts the next attempt as soon as it sees the error.
-                tokio::time::sleep(super::event_loop::RETRY_INTERVAL).await;
-            }
-            let mut entries = self.resolvers.entries();
-            let Some(entry) = entries.get_mut(&self.name) else {
-                return;
-            };
-            if entry.target != target {
-                continue;
-            }
-            match result {
-                Ok(()) if target == ResolverTarget::EngineDefault => {
-                    entries.remove(&self.name);
-                }
-                Ok(()) => entry.progress = UpdateProgress::Done,
-                Err(error) => {
-                    entry.progress = UpdateProgress::Failed(error);
-                    self.resolvers.failed.lock().insert(self.name.clone());
-                    self.wake_reconciler.notify_one();
-                }
-            }
-            return;
-        }
-    }
-
-    fn target(&self) -> Option<ResolverTarget> {
-        let entries = self.resolvers.entries();
-        entries.get(&self.name).map(|entry| entry.target.clone())
-    }
-}
-
-async fn set_resolver(
-    runtime: &dyn Runtime,
-    name: &ContainerName,
-    router: Option<ResolverConfig>,
-) -> Result<()> {
-    match runtime.set_resolver(name, router).await {
-        Ok(uses_router) => {
-            tracing::debug!(%name, uses_router, "set the DNS servers of a container");
-            Ok(())
-        }
-        // The container has exited or was removed.
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unavailable) => {
-            tracing::debug!(%name, %error, "could not set the DNS servers of a container that has exited");
-            Ok(())
-        }
-        Err(error) => Err(error.context("could not set its DNS servers")),
-    }
-}
-
-impl NodeInner {
-    /// Returns the DNS configuration of attached containers.
-    pub(crate) fn resolver(&self) -> ResolverConfig {
-        ResolverConfig::new([ROUTER_ADDRESS]).search(format!("service.{}", self.domain))
     }
 
     /// Sets the router as the DNS server of a running container while it is attached, and restores the original servers
@@ -165,9 +113,9 @@ impl NodeInner {
     ///
     /// # Errors
     /// The error of the previous attempt. This call has started another one.
-    pub(crate) fn update_resolver(
+    pub(crate) fn update(
         &self,
-        applied: &AppliedState,
+        applied: &AppliedContainers,
         container: &DesiredContainer,
     ) -> Result<()> {
         let name = &container.name;
@@ -183,17 +131,17 @@ impl NodeInner {
             true => ResolverTarget::EngineDefault,
             false => ResolverTarget::Router(container.namespace.clone(), addrs),
         };
-        self.set_resolver_target(name, target)
+        self.set_target(name, target)
     }
 
-    fn set_resolver_target(&self, name: &ContainerName, target: ResolverTarget) -> Result<()> {
+    pub(super) fn set_target(&self, name: &ContainerName, target: ResolverTarget) -> Result<()> {
         let Some(runtime) = &self.runtime else {
             return Ok(());
         };
         if !runtime.capabilities().resolver {
             return Ok(());
         }
-        let mut entries = self.resolvers.entries();
+        let mut entries = self.entries();
         let previous_error = match entries.get_mut(name) {
             None if target == ResolverTarget::EngineDefault => return Ok(()),
             None => None,
@@ -216,45 +164,47 @@ impl NodeInner {
             progress: UpdateProgress::Running,
         });
         drop(entries);
-        let updater = ResolverUpdater {
-            resolvers: self.resolvers.clone(),
-            runtime: Arc::clone(runtime),
-            router: self.resolver(),
-            name: name.clone(),
-            wake_reconciler: Arc::clone(&self.wake_reconciler),
-        };
-        spawn_boxed(updater.run());
+        spawn_boxed(self.clone().run(Arc::clone(runtime), name.clone()));
         previous_error.map_or(Ok(()), Err)
     }
 
-    /// Restores the DNS servers of containers that are no longer in the cluster.
-    pub(crate) fn restore_stale_resolvers(
-        &self,
-        changed: &BTreeSet<ContainerName>,
-        desired: &[DesiredContainer],
-        report: &mut ReconcileReport,
-    ) {
-        let desired: BTreeSet<&ContainerName> =
-            desired.iter().map(|container| &container.name).collect();
-        for name in changed
-            .iter()
-            .filter(|name| !desired.contains(name))
-            .cloned()
-        {
-            // The engine writes its own servers at the next start.
-            let has_exited = |it: &Container| matches!(it.state, ContainerState::Exited { .. });
-            if self.view().containers.get(&name).is_some_and(has_exited) {
-                self.resolvers.take_if_done(&name);
+    /// Updates one container, and repeats the update if the target changes meanwhile.
+    pub(crate) async fn run(self, runtime: Arc<dyn Runtime>, name: ContainerName) {
+        loop {
+            let Some(target) = self.entries().get(&name).map(|entry| entry.target.clone()) else {
+                return;
+            };
+            let router = matches!(target, ResolverTarget::Router(..)).then(|| self.router.clone());
+            let result = set_resolver(&*runtime, &name, router).await;
+            if result.is_err() {
+                // The reconciler starts the next attempt as soon as it sees the error.
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
-            if let Err(error) = self.set_resolver_target(&name, ResolverTarget::EngineDefault) {
-                report.release_errors.insert(name, error);
+            let mut entries = self.entries();
+            let Some(entry) = entries.get_mut(&name) else {
+                return;
+            };
+            if entry.target != target {
+                continue;
             }
+            match result {
+                Ok(()) if target == ResolverTarget::EngineDefault => {
+                    entries.remove(&name);
+                }
+                Ok(()) => entry.progress = UpdateProgress::Done,
+                Err(error) => {
+                    entry.progress = UpdateProgress::Failed(error);
+                    self.failed.lock().insert(name.clone());
+                    self.wake_reconciler.notify_one();
+                }
+            }
+            return;
         }
     }
 
     /// Restores the DNS servers of all containers before the overlay stops.
-    pub(crate) async fn restore_resolvers(&self) -> Result<()> {
-        let entries = std::mem::take(&mut *self.resolvers.entries());
+    pub(super) async fn restore_all(&self) -> Result<()> {
+        let entries = std::mem::take(&mut *self.entries());
         let Some(runtime) = &self.runtime else {
             return Ok(());
         };
@@ -266,5 +216,24 @@ impl NodeInner {
             }
         }
         results.into_iter().collect()
+    }
+}
+
+async fn set_resolver(
+    runtime: &dyn Runtime,
+    name: &ContainerName,
+    router: Option<ResolverConfig>,
+) -> Result<()> {
+    match runtime.set_resolver(name, router).await {
+        Ok(uses_router) => {
+            tracing::debug!(%name, uses_router, "set the DNS servers of a container");
+            Ok(())
+        }
+        // The container has exited or was removed.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unavailable) => {
+            tracing::debug!(%name, %error, "could not set the DNS servers of a container that has exited");
+            Ok(())
+        }
+        Err(error) => Err(error.context("could not set its DNS servers")),
     }
 }

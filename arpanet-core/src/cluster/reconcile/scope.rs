@@ -7,10 +7,12 @@ use std::mem::{replace, take};
 
 use ipnet::Ipv4Net;
 
-use super::AppliedState;
-use super::desired_state::{DesiredContainer, desired_containers};
+use super::applied::{AppliedContainers, ContainerFootprint};
+use super::resolvers::ContainerResolvers;
 use crate::addr::OVERLAY;
-use crate::cluster::{NodeInner, record};
+use crate::cluster::node::NodeContext;
+use crate::cluster::records::record;
+use crate::cluster::traffic::DesiredContainer;
 use crate::{Claim, ContainerName, InstanceId};
 
 /// The work of one reconciliation, from a consistent state of the node.
@@ -32,21 +34,25 @@ pub(super) struct ReconcileScope {
     pub(super) renamed_instances: BTreeSet<InstanceId>,
 }
 
-impl NodeInner {
+impl ReconcileScope {
     /// Takes the pending changes. Unless the caller then sets `containers_current`, the next scope is complete.
-    pub(super) fn take_scope(&self, applied: &mut AppliedState) -> ReconcileScope {
-        let view = &mut *self.view();
-        view.advance_claim_clock();
-        view.renew_outdated_claims(self.addr);
-        let mut scope = ReconcileScope {
-            names: take(&mut view.containers.changed),
-            registrations: take(&mut view.changed_registrations),
-            ..ReconcileScope::default()
+    pub(crate) fn take(
+        node: &NodeContext,
+        applied: &mut AppliedContainers,
+        resolvers: &ContainerResolvers,
+    ) -> Self {
+        let view = &mut *node.view();
+        view.local_claims.clock.advance(&view.claims);
+        view.host_claims().renew_outdated_claims();
+        let mut scope = Self {
+            names: view.containers.take_changed(),
+            registrations: view.registrations.take_changed(),
+            ..Self::default()
         };
-        scope.names.append(&mut view.checks.changed);
-        scope.names.append(&mut self.resolvers.failed.lock());
-        let mut ips = take(&mut view.records.changes.claims);
-        let is_drained = view.is_drained(self.addr);
+        scope.names.append(&mut view.checks.take_changed());
+        scope.names.append(&mut resolvers.take_failed());
+        let mut ips = view.claims.take_changed_addresses();
+        let is_drained = view.is_drained(node.addr);
         let has_drain_changed = replace(&mut applied.is_drained, is_drained) != is_drained;
         // The addresses to check, each with the prefix of its claims' keys.
         let ranges: Vec<(Ipv4Net, String)> =
@@ -59,7 +65,7 @@ impl NodeInner {
                         .chain(attached)
                         .cloned(),
                 );
-                scope.names.extend(self.resolvers.containers());
+                scope.names.extend(resolvers.containers());
                 scope
                     .registrations
                     .extend(view.registrations.keys().cloned());
@@ -88,7 +94,7 @@ impl NodeInner {
             );
             scope
                 .reservations
-                .extend(view.reservation_claims(self.addr, cidr));
+                .extend(view.local_claims.reservation_claims(node.addr, cidr));
             let published = applied
                 .claims
                 .range(prefix.clone()..)
@@ -96,7 +102,7 @@ impl NodeInner {
                 .take_while(|key| key.starts_with(&prefix));
             scope.stale_claims.extend(
                 published
-                    .chain(view.records.keys_of(self.addr, &prefix))
+                    .chain(view.records.keys_of(node.addr, &prefix))
                     .cloned(),
             );
         }
@@ -116,8 +122,8 @@ impl NodeInner {
         scope
             .stale_claims
             .retain(|key| !scope.reservations.contains_key(key));
-        view.update_claims(self.addr, &scope.names);
-        scope.desired = desired_containers(view, self.addr, &scope.names);
+        view.host_claims().update_claims(&scope.names);
+        scope.desired = view.traffic().desired_containers(&scope.names);
         for container in &scope.desired {
             let mut footprint = ContainerFootprint::default();
             for (key, claim) in &container.claims {
@@ -130,9 +136,9 @@ impl NodeInner {
             }
             applied.footprints.insert(container.name.clone(), footprint);
         }
-        if self.runtime.is_some() && !view.containers_known {
+        if node.runtime.is_some() && !view.containers.are_known() {
             for (name, addr) in applied.attached.keys() {
-                let key = record::claim_key(addr.ip(self.addr), name);
+                let key = record::claim_key(addr.ip(node.addr), name);
                 scope.stale_claims.remove(&key);
             }
         }
@@ -156,19 +162,4 @@ impl NodeInner {
         scope.renamed_instances = renamed.collect();
         scope
     }
-}
-
-impl AppliedState {
-    pub(crate) fn is_container_instance(&self, id: &InstanceId) -> bool {
-        self.footprints
-            .values()
-            .any(|footprint| footprint.instances.contains(id))
-    }
-}
-
-/// The addresses and instances that a container had at its last reconciliation.
-#[derive(Debug, Default)]
-pub(super) struct ContainerFootprint {
-    ips: Vec<std::net::Ipv4Addr>,
-    instances: Vec<InstanceId>,
 }

@@ -1,12 +1,12 @@
 //! Sends writes to discovery together. Each one waits for the most distant member, so a sequence would cost a round trip for each.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 
-use super::{AppliedState, ReconcileReport};
-use crate::cluster::{NodeInner, record};
+use super::applied::AppliedContainers;
+use super::report::ReconcileReport;
+use crate::cluster::node::NodeContext;
+use crate::cluster::records::record;
 use crate::discovery::Instance;
 use crate::{AppAddr, Claim, ContainerName, Discovery, InstanceId, Result};
 
@@ -29,7 +29,7 @@ enum Write {
 }
 
 impl Write {
-    async fn send(&self, discovery: &dyn Discovery) -> Result<()> {
+    pub(crate) async fn send(&self, discovery: &dyn Discovery) -> Result<()> {
         match self {
             Self::Publish(key, value) => {
                 let result = discovery.publish(key, value.clone()).await?;
@@ -47,7 +47,7 @@ impl Write {
 
 /// What gets the error of a write in the [`ReconcileReport`].
 #[derive(Debug, Clone)]
-pub(super) enum Subject {
+pub(crate) enum Subject {
     Container(ContainerName),
     Reservation(AppAddr),
     Registration(InstanceId),
@@ -55,7 +55,7 @@ pub(super) enum Subject {
 }
 
 impl Subject {
-    fn report(self, report: &mut ReconcileReport, error: crate::Error) {
+    pub(crate) fn report(self, report: &mut ReconcileReport, error: crate::Error) {
         match self {
             Self::Container(name) => drop(report.container_errors.insert(name, error)),
             Self::Reservation(addr) => drop(report.reservation_errors.insert(addr, error)),
@@ -67,7 +67,7 @@ impl Subject {
 
 /// Claims, instances and records of ingress that can be written in any order.
 #[derive(Debug, Default)]
-pub(super) struct Writes(Vec<(Write, Subject)>);
+pub(crate) struct Writes(Vec<(Write, Subject)>);
 
 impl Writes {
     pub(super) fn removing<'a>(
@@ -79,14 +79,14 @@ impl Writes {
         Self(all.map(|write| (write, Subject::Other)).collect())
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Adds an instance, unless it is registered already.
-    pub(super) fn register(
+    pub(crate) fn register(
         &mut self,
-        applied: &mut AppliedState,
+        applied: &mut AppliedContainers,
         instance: Instance,
         subject: Subject,
     ) {
@@ -100,7 +100,7 @@ impl Writes {
     /// Adds the record of a container's public ports, or its removal, unless it is published already.
     pub(super) fn set_ingress(
         &mut self,
-        applied: &mut AppliedState,
+        applied: &mut AppliedContainers,
         key: String,
         value: Option<Bytes>,
     ) {
@@ -115,7 +115,33 @@ impl Writes {
         }
     }
 
-    async fn send(self, discovery: &dyn Discovery) -> Outcomes {
+    /// Adds a claim, unless it is published already.
+    pub(super) fn add_claim(
+        &mut self,
+        node: &NodeContext,
+        applied: &mut AppliedContainers,
+        report: &mut ReconcileReport,
+        claim: &Claim,
+        subject: Subject,
+    ) {
+        let value = {
+            let mut view = node.view();
+            let claim = view.bindings().with_network(claim);
+            record::encode(&view.claims.claim_record(&claim))
+        };
+        let value = match value {
+            Ok(value) => value,
+            Err(error) => return subject.report(report, error),
+        };
+        let key = record::claim_key(claim.addr.ip(), &claim.container);
+        let published = applied.claims.entry(key.clone()).or_default();
+        if published.as_ref() != Some(&value) {
+            *published = None;
+            self.0.push((Write::Publish(key, value), subject));
+        }
+    }
+
+    pub(crate) async fn send(self, discovery: &dyn Discovery) -> Outcomes {
         let sends = self.0.into_iter().map(|(write, subject)| async move {
             let result = write.send(discovery).await;
             (result.map(|()| write), subject)
@@ -133,11 +159,15 @@ pub(super) struct Replacement {
 
 #[derive(Debug)]
 #[must_use]
-struct Outcomes(Vec<(Result<Write>, Subject)>);
+pub(crate) struct Outcomes(Vec<(Result<Write>, Subject)>);
 
 impl Outcomes {
     /// Returns whether all writes have succeeded.
-    fn record(self, applied: &mut AppliedState, report: &mut ReconcileReport) -> bool {
+    pub(crate) fn record(
+        self,
+        applied: &mut AppliedContainers,
+        report: &mut ReconcileReport,
+    ) -> bool {
         let have_succeeded = self.0.iter().all(|(result, _)| result.is_ok());
         for (result, subject) in self.0 {
             match result {
@@ -153,53 +183,5 @@ impl Outcomes {
             }
         }
         have_succeeded
-    }
-}
-
-impl AppliedState {
-    /// Returns the map that tracks a key: that of ingress, or that of the claims.
-    fn records_like(&mut self, key: &str) -> &mut BTreeMap<String, Option<Bytes>> {
-        match key.starts_with(record::INGRESS_PREFIX) {
-            true => &mut self.ingress_records,
-            false => &mut self.claims,
-        }
-    }
-}
-
-impl NodeInner {
-    /// Adds a claim to the writes, unless it is published already.
-    pub(super) fn add_claim(
-        &self,
-        writes: &mut Writes,
-        applied: &mut AppliedState,
-        report: &mut ReconcileReport,
-        claim: &Claim,
-        subject: Subject,
-    ) {
-        let value = {
-            let mut view = self.view();
-            let claim = view.with_network(claim);
-            record::encode(&view.claim_record(&claim))
-        };
-        let value = match value {
-            Ok(value) => value,
-            Err(error) => return subject.report(report, error),
-        };
-        let key = record::claim_key(claim.addr.ip(), &claim.container);
-        let published = applied.claims.entry(key.clone()).or_default();
-        if published.as_ref() != Some(&value) {
-            *published = None;
-            writes.0.push((Write::Publish(key, value), subject));
-        }
-    }
-
-    /// Returns whether all writes have succeeded.
-    pub(super) async fn write(
-        &self,
-        writes: Writes,
-        applied: &mut AppliedState,
-        report: &mut ReconcileReport,
-    ) -> bool {
-        writes.send(&*self.discovery).await.record(applied, report)
     }
 }

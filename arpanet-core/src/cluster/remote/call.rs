@@ -1,35 +1,38 @@
 //! The caller's end of a connection.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::CallStream;
 use super::protocol::{Frame, Reply, Request};
-use crate::cluster::NodeInner;
+use super::transport::{CallStream, CallTransport};
+use super::unconfirmed_runs::UnconfirmedRuns;
+use crate::cluster::node::NodeContext;
 use crate::discovery::{Member, MemberState};
 use crate::roster::NodeRef;
 use crate::watch::{Change, Watch};
 use crate::{Error, ErrorKind, NodeAddr, Result};
 
 /// Time for a connection, which includes a restart of the other agent.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) type CallWriter = WriteHalf<Box<dyn CallStream>>;
+pub(crate) type CallWriter = WriteHalf<Box<dyn CallStream>>;
 
 /// Receives the frames of a call until the other node goes down.
-pub(super) struct CallReader {
+pub(crate) struct CallReader {
     node: NodeAddr,
     stream: ReadHalf<Box<dyn CallStream>>,
     members: Watch<NodeAddr, Member>,
 }
 
 /// A call whose request has been sent. Dropping both halves cancels it.
-pub(super) type Call = (CallReader, CallWriter);
+pub(crate) type Call = (CallReader, CallWriter);
 
 impl CallReader {
     pub(super) async fn frame(&mut self) -> Result<Frame> {
@@ -49,7 +52,7 @@ impl CallReader {
     }
 
     /// Receives the reply. The inner error is that of the other node.
-    pub(super) async fn reply<T: DeserializeOwned>(&mut self) -> Result<Result<T>> {
+    pub(crate) async fn reply<T: DeserializeOwned>(&mut self) -> Result<Result<T>> {
         Ok(self.message::<Reply<T>>().await?.map_err(Error::from))
     }
 }
@@ -84,13 +87,29 @@ fn stream_error(node: NodeAddr, error: io::Error) -> Error {
         .with_source(error)
 }
 
-impl NodeInner {
+/// Opens calls to other nodes.
+#[derive(Debug)]
+pub(crate) struct Caller {
+    node: Arc<NodeContext>,
+    transport: Option<Arc<dyn CallTransport>>,
+    pub(crate) unconfirmed_runs: UnconfirmedRuns,
+}
+
+impl Caller {
+    pub(crate) fn new(node: Arc<NodeContext>, transport: Option<Arc<dyn CallTransport>>) -> Self {
+        Self {
+            node,
+            transport,
+            unconfirmed_runs: UnconfirmedRuns::default(),
+        }
+    }
+
     /// Fails at once for a node that is unknown, down, or too old.
     async fn check_callable(&self, node: NodeAddr) -> Result<()> {
-        let members = self.discovery.members().await?;
+        let members = self.node.discovery.members().await?;
         let member = members.into_iter().find(|member| member.node == node);
-        let view = self.view();
-        let (name, state) = match (&member, view.roster.holder(node)) {
+        let view = self.node.view();
+        let (name, state) = match (&member, view.members.roster().holder(node)) {
             (Some(member), _) if member.state == MemberState::Down => (&member.name, "down"),
             (None, Some(holder)) => (&holder.name, "stopped"),
             (None, None) => return Err(NodeRef::Address(node).not_found()),
@@ -116,7 +135,7 @@ impl NodeInner {
     }
 
     /// Connects to another node within `limit`, and sends a request.
-    pub(super) async fn send_request(
+    pub(crate) async fn send_request(
         &self,
         node: NodeAddr,
         request: &Request,
@@ -125,10 +144,13 @@ impl NodeInner {
         let deadline = Instant::now() + limit;
         self.check_callable(node).await?;
         let Some(transport) = &self.transport else {
-            let message = format!("node {} has no transport for calls to others", self.addr);
+            let message = format!(
+                "node {} has no transport for calls to others",
+                self.node.addr
+            );
             return Err(Error::new(ErrorKind::Unsupported, message));
         };
-        let mut members = self.discovery.watch_members().await?;
+        let mut members = self.node.discovery.watch_members().await?;
         let mut cause = None;
         let connect = async {
             loop {
@@ -149,7 +171,7 @@ impl NodeInner {
             let message = format!("node {node} did not accept a connection within {seconds} s");
             let error = Error::new(ErrorKind::Unavailable, message).with_hint(format!(
                 "arpanet2 why {} {node} tests the path; after arpanet2 hide docker, run arpanet2 expose docker on that node",
-                self.addr
+                self.node.addr
             ));
             return Err(cause.into_iter().fold(error, Error::with_source));
         };
@@ -165,7 +187,7 @@ impl NodeInner {
     }
 
     /// Sends a request, and waits for the reply that precedes its stream.
-    pub(super) async fn open_stream(&self, node: NodeAddr, request: &Request) -> Result<Call> {
+    pub(crate) async fn open_stream(&self, node: NodeAddr, request: &Request) -> Result<Call> {
         let (mut reader, writer) = self.send_request(node, request, CONNECT_TIMEOUT).await?;
         reader.reply::<()>().await??;
         Ok((reader, writer))

@@ -9,12 +9,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::cluster::LabelChanges;
+use crate::membership::node_labels::LabelChanges;
 use crate::runtime::{
     ContainerSpec, ExecSpec, NetRequest, Output, OutputStream, PullProgress, PullRequest,
     PulledImage, ResolverConfig,
 };
-use crate::{ContainerName, Error, ErrorKind, frame};
+use crate::{ContainerName, Error, ErrorKind, Result, frame};
 
 /// Fits the list of 10,000 containers.
 const MAX_FRAME_BYTES: usize = 64 << 20;
@@ -55,18 +55,18 @@ pub(crate) enum Request {
 }
 
 /// The second message of a connection.
-pub(super) type Reply<T> = Result<T, RemoteError>;
+pub(crate) type Reply<T> = Result<T, RemoteError>;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum PullMessage {
+pub(crate) enum PullMessage {
     Layer(PullProgress),
     Result(Reply<PulledImage>),
 }
 
 /// An [`Error`] in transit.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct RemoteError {
+pub(crate) struct RemoteError {
     kind: ErrorKind,
     message: String,
     /// From the nearest to the root.
@@ -101,7 +101,7 @@ impl From<RemoteError> for Error {
 
 /// The meaning of a [`frame`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Frame {
+pub(crate) enum Frame {
     Json(Bytes),
     Output(Output),
     Input(Bytes),
@@ -110,11 +110,11 @@ pub(super) enum Frame {
 }
 
 impl Frame {
-    pub(super) fn json(message: &impl Serialize) -> io::Result<Self> {
+    pub(crate) fn json(message: &impl Serialize) -> io::Result<Self> {
         Ok(Self::Json(serde_json::to_vec(message)?.into()))
     }
 
-    pub(super) fn decode<T: DeserializeOwned>(self) -> io::Result<T> {
+    pub(crate) fn decode<T: DeserializeOwned>(self) -> io::Result<T> {
         match self {
             Self::Json(bytes) => serde_json::from_slice(&bytes).map_err(invalid_data),
             _ => Err(invalid_data("a message is missing")),
@@ -122,7 +122,7 @@ impl Frame {
     }
 
     /// Loses data if it is cancelled.
-    pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
+    pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         let kind = stream.read_u8().await?;
         let payload = frame::read_payload(stream, MAX_FRAME_BYTES).await?;
         let payload = payload.ok_or_else(|| invalid_data("a message exceeds 64 MiB"))?;
@@ -136,7 +136,7 @@ impl Frame {
         })
     }
 
-    pub(super) async fn write(&self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    pub(crate) async fn write(&self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let (kind, payload): (u8, &[u8]) = match self {
             Self::Json(bytes) => (0, bytes),
             Self::Output(output) if output.stream == OutputStream::Stdout => (1, &output.bytes),

@@ -1,25 +1,27 @@
 //! Converts the streams of calls to the types of [`Runtime`](crate::Runtime).
 
 use std::io;
+use std::sync::Weak;
 use std::time::Duration;
 
-use futures_util::stream::{self, BoxStream, StreamExt};
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::call::Call;
+use super::call::{Call, Caller};
 use super::protocol::{Frame, PullMessage, Request};
-use crate::cluster::WeakCluster;
 use crate::runtime::{Container, Exec, ExecInput, ExecOutput, Output, Pull};
 use crate::task::spawn_boxed;
 use crate::watch::{Change, Watch, WatchHub};
 use crate::{ContainerName, NodeAddr, Result};
 
 const CHANNEL_CAPACITY: usize = 16;
+
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) fn receive_output(call: Call) -> BoxStream<'static, Result<Output>> {
+pub(crate) fn receive_output(call: Call) -> BoxStream<'static, Result<Output>> {
     let chunks = stream::try_unfold(call, |mut call| async {
         Ok(match call.0.frame().await? {
             Frame::Output(output) => Some((output, call)),
@@ -29,7 +31,7 @@ pub(super) fn receive_output(call: Call) -> BoxStream<'static, Result<Output>> {
     chunks.boxed()
 }
 
-pub(super) fn to_channel(mut chunks: BoxStream<'static, Result<Output>>) -> mpsc::Receiver<Output> {
+pub(crate) fn to_channel(mut chunks: BoxStream<'static, Result<Output>>) -> mpsc::Receiver<Output> {
     let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
     spawn_boxed(async move {
         let forward = async {
@@ -45,7 +47,7 @@ pub(super) fn to_channel(mut chunks: BoxStream<'static, Result<Output>>) -> mpsc
     receiver
 }
 
-pub(super) fn receive_pull((mut reader, writer): Call) -> Pull {
+pub(crate) fn receive_pull((mut reader, writer): Call) -> Pull {
     Pull::spawn(|reporter| async move {
         let _writer = writer;
         loop {
@@ -57,7 +59,7 @@ pub(super) fn receive_pull((mut reader, writer): Call) -> Pull {
     })
 }
 
-pub(super) fn relay_exec((mut reader, mut writer): Call) -> Exec {
+pub(crate) fn relay_exec((mut reader, mut writer): Call) -> Exec {
     let (input, mut inputs) = mpsc::channel(CHANNEL_CAPACITY);
     let (outputs, output) = mpsc::channel(CHANNEL_CAPACITY);
     spawn_boxed(async move {
@@ -94,8 +96,8 @@ pub(super) fn relay_exec((mut reader, mut writer): Call) -> Exec {
     Exec::new(input, output)
 }
 
-pub(super) async fn receive_watch(
-    cluster: WeakCluster,
+pub(crate) async fn receive_watch(
+    caller: Weak<Caller>,
     node: NodeAddr,
     mut call: Call,
 ) -> Result<Watch<ContainerName, Container>> {
@@ -105,7 +107,7 @@ pub(super) async fn receive_watch(
     Ok(watch.fed_by(async move {
         let mut apply = |change| hub.apply(change);
         receive_changes(call, &mut apply).await;
-        follow_changes(cluster, node, Request::Watch, apply).await;
+        follow_changes(caller, node, Request::Watch, apply).await;
         hub.close();
     }))
 }
@@ -123,14 +125,14 @@ async fn receive_changes<V: DeserializeOwned>(
 
 /// Watches another node until this one is dropped. Connects again after each failure, which it reports as [`Change::Stale`].
 pub(crate) async fn follow_changes<V: DeserializeOwned>(
-    cluster: WeakCluster,
+    caller: Weak<Caller>,
     node: NodeAddr,
     request: Request,
     mut apply: impl FnMut(Change<ContainerName, V>),
 ) {
-    while let Some(cluster) = cluster.upgrade() {
-        let call = cluster.node.open_stream(node, &request).await;
-        drop(cluster);
+    while let Some(caller) = caller.upgrade() {
+        let call = caller.open_stream(node, &request).await;
+        drop(caller);
         match call {
             Ok(call) => {
                 apply(Change::Fresh);

@@ -15,16 +15,16 @@ const MAX_RUNS: usize = 256;
 pub(crate) struct UnconfirmedRuns(Mutex<VecDeque<(NodeAddr, ContainerSpec, ContainerName)>>);
 
 /// A running call. Dropping it keeps the name for the next call with the same spec.
-pub(super) struct PendingRun<'a> {
+pub(crate) struct PendingRun<'a> {
     runs: &'a UnconfirmedRuns,
     node: NodeAddr,
     /// `None` after the reply.
     spec: Option<&'a ContainerSpec>,
-    pub(super) name: ContainerName,
+    pub(crate) name: ContainerName,
 }
 
 impl UnconfirmedRuns {
-    pub(super) fn begin<'a>(
+    pub(crate) fn begin<'a>(
         &'a self,
         node: NodeAddr,
         spec: &'a ContainerSpec,
@@ -48,7 +48,7 @@ impl UnconfirmedRuns {
 }
 
 impl PendingRun<'_> {
-    pub(super) fn confirm(mut self) {
+    pub(crate) fn confirm(mut self) {
         self.spec = None;
     }
 }

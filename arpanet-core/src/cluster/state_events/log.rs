@@ -2,20 +2,21 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
-use futures_util::stream::{self, StreamExt};
+use futures_util::{StreamExt, stream};
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
 
-use super::{EventId, StateChange, StateEvent, StateEvents};
+use super::events::{EventId, StateChange, StateEvent, StateEvents};
 use crate::NodeAddr;
 
 const MAX_EVENTS: usize = 4_096;
 
 /// The items that one source reports. The current state is sent in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Topic {
+pub(crate) enum Topic {
     Members,
     Networks,
     Records,
@@ -26,18 +27,18 @@ pub(super) enum Topic {
 }
 
 #[derive(Debug)]
-pub(super) struct EventLog {
+pub(crate) struct EventLog {
     id: u64,
     items: BTreeMap<Topic, BTreeMap<String, Arc<StateChange>>>,
     recent: VecDeque<(SystemTime, Arc<StateChange>)>,
     /// The number of all events.
     end: u64,
     /// Whether all sources have reported their state.
-    pub(super) is_complete: bool,
+    pub(crate) is_complete: bool,
 }
 
 impl EventLog {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             id: RandomState::new().hash_one(0) >> 16,
             items: BTreeMap::new(),
@@ -48,7 +49,7 @@ impl EventLog {
     }
 
     /// Sets or removes an item. Returns whether that has changed it.
-    pub(super) fn set(&mut self, topic: Topic, key: String, item: Option<StateChange>) -> bool {
+    pub(crate) fn set(&mut self, topic: Topic, key: String, item: Option<StateChange>) -> bool {
         let items = self.items.entry(topic).or_default();
         if items.get(&key).map(Arc::as_ref) == item.as_ref() {
             return false;
@@ -70,7 +71,7 @@ impl EventLog {
     }
 
     /// Replaces all items of a topic. Returns whether that has changed one.
-    pub(super) fn replace(&mut self, topic: Topic, items: BTreeMap<String, StateChange>) -> bool {
+    pub(crate) fn replace(&mut self, topic: Topic, items: BTreeMap<String, StateChange>) -> bool {
         let end = self.end;
         let known = self.items.get(&topic).into_iter().flat_map(BTreeMap::keys);
         let removed: Vec<String> = known
@@ -94,7 +95,7 @@ impl EventLog {
     }
 
     /// Returns the event at a position, unless it has been dropped or belongs to another log.
-    fn get(&self, id: EventId) -> Option<&(SystemTime, Arc<StateChange>)> {
+    pub(crate) fn get(&self, id: EventId) -> Option<&(SystemTime, Arc<StateChange>)> {
         let behind = usize::try_from(self.end.checked_sub(id.position)?).ok()?;
         let event = self.recent.get(self.recent.len().checked_sub(behind)?);
         event.filter(|_| id.log == self.id)
@@ -102,14 +103,14 @@ impl EventLog {
 }
 
 /// A position in the log. It has at most one copy of the current state, whose items it shares with the log.
-pub(super) struct LogReader {
+pub(crate) struct LogReader {
     log: watch::Receiver<EventLog>,
     position: Option<EventId>,
     unsent: VecDeque<(Option<EventId>, Option<SystemTime>, Arc<StateChange>)>,
 }
 
 impl LogReader {
-    pub(super) const fn new(log: watch::Receiver<EventLog>) -> Self {
+    pub(crate) const fn new(log: watch::Receiver<EventLog>) -> Self {
         Self {
             log,
             position: None,
@@ -118,12 +119,12 @@ impl LogReader {
     }
 
     /// Continues after an event, or at the end.
-    pub(super) async fn seek(&mut self, event: Option<EventId>) {
+    pub(crate) async fn seek(&mut self, event: Option<EventId>) {
         let log = self.log.wait_for(|log| log.is_complete).await;
         self.position = event.or(log.ok().map(|log| log.end_id()));
     }
 
-    async fn next(&mut self) -> Option<StateEvent> {
+    pub(crate) async fn next(&mut self) -> Option<StateEvent> {
         if self.unsent.is_empty() {
             let position = self.position;
             let has_news = |log: &EventLog| log.is_complete && position != Some(log.end_id());
@@ -147,10 +148,18 @@ impl LogReader {
         Some(StateEvent { id, time, change })
     }
 
-    pub(super) fn into_events(self) -> StateEvents {
+    pub(crate) fn into_events(self) -> StateEvents {
         let next = |mut reader: Self| async { Some((reader.next().await?, reader)) };
         StateEvents(stream::unfold(self, next).fuse().boxed())
     }
+}
+
+/// The task that writes the log. Dropping it ends all readers.
+#[derive(Debug)]
+pub(crate) struct EventFeed {
+    pub(crate) log: Weak<watch::Sender<EventLog>>,
+    pub(crate) subscriptions: u64,
+    pub(crate) _task: AbortOnDropHandle<()>,
 }
 
 #[cfg(test)]

@@ -128,7 +128,7 @@ impl AssignmentScenario {
             }
             4 => {
                 let node = self.random_node();
-                let result = self.nodes[&node].reserve(self.net, None).await;
+                let result = self.nodes[&node].plumbing().reserve(self.net, None).await;
                 self.assigned += usize::from(result.is_ok());
             }
             _ => self.run_two_at_once().await,
@@ -161,7 +161,7 @@ impl AssignmentScenario {
                 let addrs = Cluster::container_addresses(container).into_iter();
                 addrs.map(|addr| (addr.ip(), format!("{} on {node}", container.name)))
             });
-            let reserved = cluster.reserved_addresses().into_iter();
+            let reserved = cluster.plumbing().reserved_addresses().into_iter();
             let reserved = reserved.map(|addr| (addr.ip(), format!("reserved on {node}")));
             for (ip, holder) in of_containers.chain(reserved) {
                 let other = holders.insert(ip, holder.clone());

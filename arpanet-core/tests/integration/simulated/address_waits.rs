@@ -16,11 +16,11 @@ async fn waiting_for_an_unreachable_owner_does_not_block_other_networks() {
     world.settle().await;
     let (w1, unowned) = (name("w1"), "10.2.0.0/16");
     let attach = node.attach(&w1, request(unowned));
-    let reserve = node.reserve(unowned.parse().unwrap(), None);
+    let reserve = node.plumbing().reserve(unowned.parse().unwrap(), None);
     let other_changes = async {
         world.start_external("0.2", &web("w2")).unwrap();
         let limit = Duration::from_secs(1);
-        tokio::time::timeout(limit, node.reserve(net(), None))
+        tokio::time::timeout(limit, node.plumbing().reserve(net(), None))
             .await
             .unwrap()
             .unwrap();
@@ -43,7 +43,10 @@ async fn concurrent_calls_request_more_when_a_grant_is_used_up() {
     for result in join_all((0..20).map(run)).await {
         result.unwrap();
     }
-    let reserve = |_| node.reserve("10.3.0.0/27".parse().unwrap(), None);
+    let reserve = |_| {
+        node.plumbing()
+            .reserve("10.3.0.0/27".parse().unwrap(), None)
+    };
     for result in join_all((0..20).map(reserve)).await {
         result.unwrap();
     }

@@ -120,7 +120,7 @@ async fn reports_why_addresses_cannot_be_requested() {
     join(&world, &node, Role::Server, "Apples").await.unwrap();
     world.settle().await;
     drop(open);
-    let error = node.reserve(net(), None).await.unwrap_err();
+    let error = node.plumbing().reserve(net(), None).await.unwrap_err();
     assert!(
         error.message_with_causes().contains("disk is full"),
         "{error}"

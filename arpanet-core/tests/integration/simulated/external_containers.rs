@@ -259,14 +259,21 @@ async fn warns_about_invalid_labels() {
 #[tokio::test(start_paused = true)]
 async fn a_container_takes_over_its_reserved_address() {
     let (world, mut nodes) = World::with_clusters(2).await;
-    let reserved = nodes[1].reserve(net(), None).await.unwrap();
+    let reserved = nodes[1].plumbing().reserve(net(), None).await.unwrap();
     let ip = reserved.ip();
     // A repeated reservation returns the same address. Other nodes cannot reserve it.
-    assert_eq!(nodes[1].reserve(net(), Some(ip)).await.unwrap(), reserved);
+    assert_eq!(
+        nodes[1].plumbing().reserve(net(), Some(ip)).await.unwrap(),
+        reserved
+    );
     world.settle().await;
-    let error = nodes[0].reserve(net(), Some(ip)).await.unwrap_err();
+    let error = nodes[0]
+        .plumbing()
+        .reserve(net(), Some(ip))
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
-    assert!(nodes[0].reserved_addresses().is_empty());
+    assert!(nodes[0].plumbing().reserved_addresses().is_empty());
 
     let spec = restarting(web_in("w1", reserved));
     world.start_external("0.2", &spec).unwrap();
@@ -277,16 +284,19 @@ async fn a_container_takes_over_its_reserved_address() {
     world.kill_agent("0.2");
     world.settle().await;
     nodes[1] = resume_node(&world, "0.2").await;
-    assert_eq!(nodes[1].reserved_addresses(), [reserved]);
+    assert_eq!(nodes[1].plumbing().reserved_addresses(), [reserved]);
     assert_eq!(lookup_ips(&world, "0.1", "web"), [ip.to_string()]);
-    assert_eq!(nodes[1].reserve(net(), Some(ip)).await.unwrap(), reserved);
+    assert_eq!(
+        nodes[1].plumbing().reserve(net(), Some(ip)).await.unwrap(),
+        reserved
+    );
 
     world.remove_external("0.2", &name("w1"));
     for _ in 0..2 {
-        nodes[1].release(reserved).await.unwrap();
+        nodes[1].plumbing().release(reserved).await.unwrap();
     }
     world.settle().await;
-    let result: AppAddr = nodes[0].reserve(net(), Some(ip)).await.unwrap();
+    let result: AppAddr = nodes[0].plumbing().reserve(net(), Some(ip)).await.unwrap();
     assert_eq!(result, reserved);
 }
 
@@ -294,16 +304,19 @@ async fn a_container_takes_over_its_reserved_address() {
 async fn does_not_reserve_a_released_address_that_a_container_has() {
     for is_released_first in [true, false] {
         let (world, nodes) = World::with_clusters(1).await;
-        let addr = nodes[0].reserve(net(), None).await.unwrap();
+        let addr = nodes[0].plumbing().reserve(net(), None).await.unwrap();
         if is_released_first {
-            nodes[0].release(addr).await.unwrap();
+            nodes[0].plumbing().release(addr).await.unwrap();
         }
         world.start_external("0.1", &web_in("w1", addr)).unwrap();
         world.settle().await;
         if !is_released_first {
-            nodes[0].release(addr).await.unwrap();
+            nodes[0].plumbing().release(addr).await.unwrap();
         }
-        assert_ne!(nodes[0].reserve(net(), None).await.unwrap(), addr);
+        assert_ne!(
+            nodes[0].plumbing().reserve(net(), None).await.unwrap(),
+            addr
+        );
     }
 }
 
@@ -315,12 +328,16 @@ async fn reserves_an_address_that_a_local_container_has() {
     world.start_external("0.2", &spec).unwrap();
     world.settle().await;
     assert_eq!(
-        nodes[1].reserve(net(), Some(addr.ip())).await.unwrap(),
+        nodes[1]
+            .plumbing()
+            .reserve(net(), Some(addr.ip()))
+            .await
+            .unwrap(),
         addr
     );
     world.settle().await;
     assert_eq!(lookup_ips(&world, "0.1", "web"), ["10.1.0.5"]);
-    nodes[1].release(addr).await.unwrap();
+    nodes[1].plumbing().release(addr).await.unwrap();
     world.settle().await;
     assert_eq!(lookup_ips(&world, "0.1", "web"), ["10.1.0.5"]);
 }

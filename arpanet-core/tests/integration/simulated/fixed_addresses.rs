@@ -26,7 +26,8 @@ async fn with_stopped_container(host: usize) -> (World, Vec<Cluster>) {
 }
 
 async fn assign(node: &Cluster) -> Ipv4Addr {
-    node.reserve(fixed().net().unwrap(), None)
+    node.plumbing()
+        .reserve(fixed().net().unwrap(), None)
         .await
         .unwrap()
         .ip()
@@ -41,7 +42,10 @@ async fn a_fixed_address_is_assigned_last() {
             world.settle().await;
         }
         assert_eq!(assign(&nodes[other]).await, fixed().ip(), "{host} {other}");
-        let error = nodes[other].reserve(fixed().net().unwrap(), None).await;
+        let error = nodes[other]
+            .plumbing()
+            .reserve(fixed().net().unwrap(), None)
+            .await;
         assert_eq!(error.unwrap_err().kind(), ErrorKind::Exhausted);
     }
 }

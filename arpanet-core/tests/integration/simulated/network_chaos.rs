@@ -163,8 +163,11 @@ impl Case {
             .await
             .is_ok()
         {
-            self.created
-                .extend(node.engine_network(name).map(|network| network.id));
+            self.created.extend(
+                node.plumbing()
+                    .engine_network(name)
+                    .map(|network| network.id),
+            );
         }
     }
 
@@ -187,7 +190,7 @@ impl Case {
 
     fn is_unused(&self, name: &str) -> bool {
         let mut nodes = self.nodes.values();
-        nodes.all(|node| node.engine_network(name).is_none())
+        nodes.all(|node| node.plumbing().engine_network(name).is_none())
     }
 
     /// Creates networks on all nodes at once: all with this name, or each with its own.
@@ -198,7 +201,7 @@ impl Case {
             node.create_network(name.parse().unwrap(), None)
                 .await
                 .ok()?;
-            Some(node.engine_network(name)?.id)
+            Some(node.plumbing().engine_network(name)?.id)
         });
         let ids = futures_util::future::join_all(creations).await;
         self.created.extend(ids.into_iter().flatten());
@@ -206,41 +209,44 @@ impl Case {
 
     /// Replaces a network by one with other settings, as a client of Docker does, while containers remain in it.
     async fn change(&mut self, node: &Cluster, name: &str) {
-        let Some(old) = node.engine_network(name) else {
+        let Some(old) = node.plumbing().engine_network(name) else {
             return;
         };
-        let (known, _subnet) = (self.known_to(node), node.hold_subnet(old.net));
-        node.discard_network(old.id).await.unwrap();
+        let (known, _subnet) = (self.known_to(node), node.plumbing().hold_subnet(old.net));
+        node.plumbing().discard_network(old.id).await.unwrap();
         self.note_removals(node, name, &known);
         let mut settings = NetworkSettings::default();
         settings.internal = !old.settings.internal;
         // Another node can own an automatic subnet, and choose it again.
         let subnet = match is_automatic(old.net) {
-            true => node.choose_subnet().await.ok(),
-            false => Some(node.hold_subnet(old.net)),
+            true => node.plumbing().choose_subnet().await.ok(),
+            false => Some(node.plumbing().hold_subnet(old.net)),
         };
         if let Some(subnet) = subnet {
-            let new = node.add_network(name, subnet.net(), settings).await;
+            let new = node
+                .plumbing()
+                .add_network(name, subnet.net(), settings)
+                .await;
             self.created.insert(new.unwrap().id);
         }
     }
 
     fn known_to(&self, node: &Cluster) -> Vec<NetworkId> {
         let ids = self.created.iter().copied();
-        ids.filter(|id| node.has_network(*id)).collect()
+        ids.filter(|id| node.plumbing().has_network(*id)).collect()
     }
 
     fn note_removals(&mut self, node: &Cluster, name: &str, known: &[NetworkId]) {
-        let gone = known.iter().filter(|id| !node.has_network(**id));
+        let gone = known.iter().filter(|id| !node.plumbing().has_network(**id));
         self.removed.extend(gone);
-        let remaining = node.engine_network(name);
+        let remaining = node.plumbing().engine_network(name);
         assert!(remaining.is_none_or(|network| !known.contains(&network.id)));
     }
 
     async fn run(&mut self, at: &'static str, node: &Cluster) {
         let names = NAMES
             .into_iter()
-            .filter(|name| node.engine_network(name).is_some());
+            .filter(|name| node.plumbing().engine_network(name).is_some());
         if let Some(network) = self.rng.choose(&names.collect_vec()) {
             self.run_in(at, node, network).await;
         }
@@ -324,7 +330,7 @@ impl Case {
             assert_eq!(node.network_list(), list, "{at}");
             for id in &self.created {
                 assert_eq!(
-                    node.has_network(*id),
+                    node.plumbing().has_network(*id),
                     !self.removed.contains(id),
                     "{id} on {at}"
                 );

@@ -75,7 +75,11 @@ async fn isolated_nodes_choose_different_subnets_and_can_use_them() {
 async fn avoids_and_names_the_addresses_of_other_hosts() {
     let (world, nodes) = three_nodes().await;
     let route = HostPrefix::new("10.64.0.0/10".parse().unwrap(), "the route via tun0".into());
-    nodes[2].set_host_prefixes(vec![route]).await.unwrap();
+    nodes[2]
+        .plumbing()
+        .set_host_prefixes(vec![route])
+        .await
+        .unwrap();
     world.settle().await;
     world.power_off("0.3");
     world.settle().await;
@@ -103,7 +107,7 @@ async fn uses_the_whole_pool_and_names_it_when_it_is_exhausted() {
     });
     let one = boot(&world, one).await;
     join(&world, &two, Role::Server, "Apples").await.unwrap();
-    let held = two.choose_subnet().await.unwrap();
+    let held = two.plumbing().choose_subnet().await.unwrap();
     for number in 0..15 {
         assert_ne!(create(&one, number).await.unwrap(), held.net());
     }
@@ -188,10 +192,14 @@ async fn of_two_networks_with_one_name_the_internal_one_stays() {
     create(&nodes[0], "back").await.unwrap();
     let mut internal = NetworkSettings::default();
     internal.internal = true;
-    let network = nodes[2].add_network("back", net(), internal).await.unwrap();
+    let network = nodes[2]
+        .plumbing()
+        .add_network("back", net(), internal)
+        .await
+        .unwrap();
     world.heal_all();
     sleep(Duration::from_secs(5)).await;
-    assert_eq!(nodes[0].engine_network("back"), Some(network));
+    assert_eq!(nodes[0].plumbing().engine_network("back"), Some(network));
     nodes[1].remove_unused_network("back").await.unwrap();
     world.settle().await;
     assert_eq!(nodes[0].network_list(), []);
@@ -205,16 +213,33 @@ async fn all_nodes_assign_only_the_addresses_of_the_range() {
     settings.ip_range = "10.1.8.0/29".parse().ok();
     settings.gateway = Some(ip(1));
     settings.aux_addresses.insert("printer".into(), ip(6));
-    nodes[1].add_network("shop", net(), settings).await.unwrap();
+    nodes[1]
+        .plumbing()
+        .add_network("shop", net(), settings)
+        .await
+        .unwrap();
     world.settle().await;
     let mut assigned = BTreeSet::new();
     for node in nodes.iter().cycle().take(6) {
-        assigned.insert(node.reserve(net(), None).await.unwrap().ip());
+        assigned.insert(node.plumbing().reserve(net(), None).await.unwrap().ip());
     }
     assert_eq!(assigned, [0, 2, 3, 4, 5, 7].map(ip).into());
-    let error = nodes[0].reserve(net(), None).await.unwrap_err().to_string();
+    let error = nodes[0]
+        .plumbing()
+        .reserve(net(), None)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("in the range 10.1.8.0/29"), "{error}");
-    let error = nodes[2].reserve(net(), Some(ip(6))).await.unwrap_err();
+    let error = nodes[2]
+        .plumbing()
+        .reserve(net(), Some(ip(6)))
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
-    nodes[2].reserve(net(), Some(ip(200))).await.unwrap();
+    nodes[2]
+        .plumbing()
+        .reserve(net(), Some(ip(200)))
+        .await
+        .unwrap();
 }

@@ -27,25 +27,37 @@ async fn reserves_only_free_addresses() {
     world.settle().await;
 
     let net = held.net().unwrap();
-    let refused = one.reserve(net, Some(held.ip())).await.unwrap_err();
+    let refused = one
+        .plumbing()
+        .reserve(net, Some(held.ip()))
+        .await
+        .unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Conflict);
     assert!(refused.to_string().contains("0.2"), "{refused}");
     // Docker requests the address again when it restarts the container.
-    assert_eq!(two.reserve(net, Some(held.ip())).await.unwrap(), held);
-    let first = one.reserve(net, None).await.unwrap();
-    let second = one.reserve(net, None).await.unwrap();
+    assert_eq!(
+        two.plumbing().reserve(net, Some(held.ip())).await.unwrap(),
+        held
+    );
+    let first = one.plumbing().reserve(net, None).await.unwrap();
+    let second = one.plumbing().reserve(net, None).await.unwrap();
     assert_ne!(first, second);
-    one.release(first).await.unwrap();
-    assert_eq!(one.reserve(net, None).await.unwrap(), first);
-    let outside = one.reserve(net, Some("10.2.0.5".parse().unwrap())).await;
+    one.plumbing().release(first).await.unwrap();
+    assert_eq!(one.plumbing().reserve(net, None).await.unwrap(), first);
+    let outside = one
+        .plumbing()
+        .reserve(net, Some("10.2.0.5".parse().unwrap()))
+        .await;
     assert_eq!(outside.unwrap_err().kind(), ErrorKind::InvalidInput);
 
-    let overlapping = one.check_no_overlap("10.1.7.0/24".parse().unwrap());
+    let overlapping = one
+        .plumbing()
+        .check_no_overlap("10.1.7.0/24".parse().unwrap());
     assert_eq!(overlapping.unwrap_err().kind(), ErrorKind::Conflict);
-    one.check_no_overlap(net).unwrap();
-    let free = one.find_free_network(&[]).unwrap();
+    one.plumbing().check_no_overlap(net).unwrap();
+    let free = one.plumbing().find_free_network(&[]).unwrap();
     assert!(!free.overlaps(net));
-    assert_ne!(one.find_free_network(&[free]).unwrap(), free);
+    assert_ne!(one.plumbing().find_free_network(&[free]).unwrap(), free);
 }
 
 #[tokio::test(start_paused = true)]
@@ -54,9 +66,9 @@ async fn assigns_every_address_once() {
     let net = "10.1.0.0/28".parse().unwrap();
     let mut used = BTreeSet::new();
     for _ in 0..13 {
-        let ip = node.reserve(net, None).await.unwrap().ip();
+        let ip = node.plumbing().reserve(net, None).await.unwrap().ip();
         assert!(net.contains(ip) && ip.octets()[3] != 1 && used.insert(ip));
     }
-    let error = node.reserve(net, None).await.unwrap_err();
+    let error = node.plumbing().reserve(net, None).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Exhausted);
 }

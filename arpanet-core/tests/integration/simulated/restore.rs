@@ -32,7 +32,7 @@ async fn gives_up_the_subnets_that_it_has_granted_since_the_backup() {
     let mut subnets = Vec::new();
     for node in [&first, &second] {
         for _ in 0..100 {
-            subnets.push(node.choose_subnet().await.unwrap());
+            subnets.push(node.plumbing().choose_subnet().await.unwrap());
         }
     }
     // The first node reaches the subnets of the second one only after its own lower ones.
@@ -41,7 +41,7 @@ async fn gives_up_the_subnets_that_it_has_granted_since_the_backup() {
         .map(|subnet| subnet.net().cidr().addr())
         .max()
         .unwrap();
-    while let Ok(subnet) = first.choose_subnet().await
+    while let Ok(subnet) = first.plumbing().choose_subnet().await
         && subnet.net().cidr().addr() <= last
     {
         subnets.push(subnet);

@@ -69,7 +69,10 @@ impl Scenario {
                 node.attach(&name("db"), request).await.unwrap();
             }
             Source::Driver => {
-                node.reserve(net(), Some(addr().ip())).await.unwrap();
+                node.plumbing()
+                    .reserve(net(), Some(addr().ip()))
+                    .await
+                    .unwrap();
                 self.world.start_external(HOSTS[host], &db()).unwrap();
             }
         }
@@ -185,7 +188,7 @@ async fn a_stopped_container_loses_when_it_starts_again() {
     for (source, first, rival) in cases() {
         let mut case = Scenario::new(source, first).await;
         case.nodes[first].stop_container(&name("db")).await.unwrap();
-        case.nodes[first].release(addr()).await.unwrap();
+        case.nodes[first].plumbing().release(addr()).await.unwrap();
         case.wait().await;
         case.start_db(rival).await;
         let runtime = case.world.runtime(HOSTS[first]);
@@ -243,7 +246,7 @@ async fn the_majority_wins_if_both_containers_start_in_a_partition() {
     for (source, first, rival) in cases() {
         let mut case = Scenario::new(source, first).await;
         case.nodes[first].remove(&name("db")).await.unwrap();
-        case.nodes[first].release(addr()).await.unwrap();
+        case.nodes[first].plumbing().release(addr()).await.unwrap();
         case.wait().await;
         case.world.cut(HOSTS[first]);
         case.wait().await;
@@ -260,6 +263,7 @@ async fn a_refused_reservation_names_the_holder_and_the_loser() {
     case.power_off(0).await;
     // The name follows that of reservations in the alphabet.
     case.nodes[1]
+        .plumbing()
         .reserve(net(), Some(addr().ip()))
         .await
         .unwrap();
@@ -270,6 +274,7 @@ async fn a_refused_reservation_names_the_holder_and_the_loser() {
     case.world.stop_engine("0.1");
     case.resume(0).await;
     let error = case.nodes[0]
+        .plumbing()
         .reserve(net(), Some(addr().ip()))
         .await
         .unwrap_err();

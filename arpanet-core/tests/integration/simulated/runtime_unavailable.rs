@@ -56,7 +56,7 @@ async fn keeps_attachments_and_does_not_reuse_their_addresses() {
     assert_eq!(world.overlay("0.2").attached().await.unwrap(), attached);
     let mut assigned = Vec::new();
     for _ in 0..3 {
-        assigned.push(nodes[1].reserve(net(), None).await.unwrap().ip());
+        assigned.push(nodes[1].plumbing().reserve(net(), None).await.unwrap().ip());
     }
     assert!(
         !assigned.contains(&reserved_ip),

@@ -112,7 +112,7 @@ async fn computes_applications_once_and_only_for_a_reader() {
     let (computed, names) = mpsc::channel();
     let set = |name: &'static str| {
         let computed = computed.clone();
-        nodes[0].set_applications_with(move || {
+        nodes[0].plumbing().set_applications_with(move || {
             computed.send(name).unwrap();
             let mut applications = Applications::default();
             let service = ApplicationService::new(name.to_owned(), None, Vec::new());

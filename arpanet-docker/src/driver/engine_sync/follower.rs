@@ -84,7 +84,7 @@ impl Follower {
 
     pub(super) async fn run(mut self) {
         let shared = Arc::clone(&self.shared);
-        let mut changes = shared.cluster.network_changes();
+        let mut changes = shared.cluster.plumbing().network_changes();
         let mut engine_stop = std::pin::pin!(Fuse::terminated());
         let mut failures = 0;
         loop {
@@ -165,7 +165,11 @@ impl Follower {
         }
         let differences = shared.memory.lock().differences.clone();
         let differences: Vec<_> = differences.into_values().flatten().collect();
-        shared.cluster.set_engine_differences(&differences).await?;
+        shared
+            .cluster
+            .plumbing()
+            .set_engine_differences(&differences)
+            .await?;
         let retries = self.retries.values().copied();
         Ok(retries.fold(next_pass.min(self.next_list), Instant::min))
     }
@@ -184,8 +188,10 @@ impl Follower {
             .filter(|network| !before.copies.contains_key(&network.id));
         let added = shared.stored.change(|state| {
             for ExistingNetwork { id, net, spec } in unknown {
-                let link = match shared.cluster.network_id(&spec.name, *net) {
-                    Some(network) if !shared.cluster.has_network(network) => Link::CopyOf(network),
+                let link = match shared.cluster.plumbing().network_id(&spec.name, *net) {
+                    Some(network) if !shared.cluster.plumbing().has_network(network) => {
+                        Link::CopyOf(network)
+                    }
                     Some(_) => Link::Leaving {
                         moves_running_containers: false,
                     },
@@ -258,6 +264,7 @@ impl Follower {
             };
         let retained = shared
             .cluster
+            .plumbing()
             .retained_subnet(&spec.name)
             .filter(|_| is_automatic);
         let mut settings = spec.settings.clone();
@@ -265,6 +272,7 @@ impl Follower {
         let subnet = retained.unwrap_or(*net);
         let link = match shared
             .cluster
+            .plumbing()
             .add_network(&spec.name, subnet, settings)
             .await
         {
@@ -310,7 +318,7 @@ impl Follower {
         self.retries.remove(name);
         // The stored state is read first: it has a client's removal until the cluster has it.
         let stored = shared.stored.get();
-        let wanted = shared.cluster.engine_network(name);
+        let wanted = shared.cluster.plumbing().engine_network(name);
         if stored.copies_named(name).any(|(_, copy)| copy.is_new())
             || stored.removals.iter().any(|(removed, _)| removed == name)
         {
@@ -374,7 +382,7 @@ impl Follower {
     async fn complete(&mut self, wanted: &Network) -> Result<Option<EngineDifference>> {
         let stored = self.shared.stored.get();
         if stored.removals.iter().any(|(name, _)| *name == wanted.name)
-            || !self.shared.cluster.has_network(wanted.id)
+            || !self.shared.cluster.plumbing().has_network(wanted.id)
         {
             return Ok(None);
         }
@@ -447,7 +455,7 @@ impl Follower {
                 "the engine has the network {} ({}) in its place",
                 other.name, other.net
             );
-            let hint = match self.shared.cluster.engine_network(&other.name) {
+            let hint = match self.shared.cluster.plumbing().engine_network(&other.name) {
                 Some(current) if current.net == other.net => {
                     format!(
                         "remove {name} or {}, and create it with another subnet",

@@ -121,7 +121,7 @@ impl EngineSync {
         for (id, copy) in stored.get().copies.iter().filter(|(_, copy)| copy.is_new()) {
             memory
                 .holds
-                .insert(id.clone(), cluster.hold_subnet(copy.net));
+                .insert(id.clone(), cluster.plumbing().hold_subnet(copy.net));
         }
         let shared = Arc::new(Shared {
             cluster,
@@ -168,7 +168,7 @@ impl EngineSync {
         let shared = &self.shared;
         shared.memory.lock().changed.insert(name.to_owned());
         let has_followed = || {
-            let wanted = shared.cluster.engine_network(name);
+            let wanted = shared.cluster.plumbing().engine_network(name);
             let wanted = wanted.map(|network| Link::CopyOf(network.id));
             let link = shared
                 .stored
@@ -186,7 +186,7 @@ impl EngineSync {
     /// Checks a request for a subnet, or chooses a free one. It is held until the engine creates its network or releases it.
     ///
     /// # Errors
-    /// Those of [`Cluster::check_new_subnet`] and [`Cluster::choose_subnet`], and [`ErrorKind::InvalidInput`] for options.
+    /// Those of [`check_new_subnet`](arpanet_core::cluster::Plumbing::check_new_subnet) and [`choose_subnet`](arpanet_core::cluster::Plumbing::choose_subnet), and [`ErrorKind::InvalidInput`] for options.
     pub async fn request_subnet(&self, request: &SubnetRequest) -> Result<AppNet> {
         let Shared {
             cluster, memory, ..
@@ -198,15 +198,15 @@ impl EngineSync {
             options::check_ipam_options(&request.options)?;
         }
         let subnet = match request.net {
-            Some(net) if is_copy => cluster.hold_subnet(net),
+            Some(net) if is_copy => cluster.plumbing().hold_subnet(net),
             Some(net) => {
-                cluster.check_new_subnet(net)?;
+                cluster.plumbing().check_new_subnet(net)?;
                 self.check_not_missing(net)?;
-                cluster.hold_subnet(net)
+                cluster.plumbing().hold_subnet(net)
             }
             None => {
                 self.check_offer_limit()?;
-                cluster.choose_subnet().await?
+                cluster.plumbing().choose_subnet().await?
             }
         };
         let net = subnet.net();
@@ -285,8 +285,10 @@ impl EngineSync {
         let mut memory = shared.memory.lock();
         let offer = memory.offers.remove(&net);
         if is_new {
-            let subnet =
-                offer.map_or_else(|| shared.cluster.hold_subnet(net), |offer| offer.subnet);
+            let subnet = offer.map_or_else(
+                || shared.cluster.plumbing().hold_subnet(net),
+                |offer| offer.subnet,
+            );
             memory.holds.insert(network.id.clone(), subnet);
             memory.last_used.insert(net, Instant::now());
             memory.last_created = Some(Instant::now());
@@ -306,10 +308,14 @@ impl EngineSync {
             return Ok(());
         };
         let is_own = shared.memory.lock().removing.as_deref() == Some(id);
-        let wanted = shared.cluster.engine_network(&copy.name);
+        let wanted = shared.cluster.plumbing().engine_network(&copy.name);
         let is_permanent = wanted.is_some_and(|network| network.settings.permanent);
         // A prune removes only unused networks, and the engine does not know the containers of other hosts.
-        let is_needed = is_permanent || shared.cluster.is_network_used_elsewhere(&copy.name);
+        let is_needed = is_permanent
+            || shared
+                .cluster
+                .plumbing()
+                .is_network_used_elsewhere(&copy.name);
         let is_kept = is_own || (is_needed && shared.engine.is_pruning().await);
         let removed = shared.stored.change(|state| {
             if let Some(copy) = state.copies.remove(id)
@@ -335,7 +341,7 @@ impl EngineSync {
     /// Reserves an address for a container in the engine's network with this subnet.
     ///
     /// # Errors
-    /// Those of [`Cluster::reserve_in`], and [`ErrorKind::Unavailable`] if the cluster has not got a new network within 10 s.
+    /// Those of [`reserve_in`](arpanet_core::cluster::Plumbing::reserve_in), and [`ErrorKind::Unavailable`] if the cluster has not got a new network within 10 s.
     pub async fn reserve_address(&self, net: AppNet, ip: Option<Ipv4Addr>) -> Result<AppAddr> {
         let shared = &self.shared;
         // The settings of the network keep its auxiliary addresses free on all hosts.
@@ -357,12 +363,18 @@ impl EngineSync {
         shared.wait_until(is_known).await;
         shared.memory.lock().last_used.insert(net, Instant::now());
         match shared.copy_at(net) {
-            None => shared.cluster.reserve(net, ip).await,
+            None => shared.cluster.plumbing().reserve(net, ip).await,
             Some(copy) if copy.is_new() => Err(problem(&copy).unwrap_or_else(|| {
                 let message = "the cluster does not have the new network yet";
                 Error::new(ErrorKind::Unavailable, message).with_hint("run the command again")
             })),
-            Some(copy) => shared.cluster.reserve_in(&copy.name, net, ip).await,
+            Some(copy) => {
+                shared
+                    .cluster
+                    .plumbing()
+                    .reserve_in(&copy.name, net, ip)
+                    .await
+            }
         }
     }
 
@@ -375,7 +387,7 @@ impl EngineSync {
         let Some(copy) = copy.filter(|copy| !copy.is_internal) else {
             return Ok(());
         };
-        let wanted = self.shared.cluster.engine_network(&copy.name);
+        let wanted = self.shared.cluster.plumbing().engine_network(&copy.name);
         if !wanted.is_some_and(|network| network.settings.internal) {
             return Ok(());
         }
@@ -424,11 +436,11 @@ impl Shared {
     /// Removes the networks from the cluster that clients have removed from the engine.
     async fn apply_removals(&self) -> Result<()> {
         for removal @ (name, id) in &self.stored.get().removals {
-            let network = self.cluster.engine_network(name);
+            let network = self.cluster.plumbing().engine_network(name);
             let result =
                 match network.filter(|network| network.id == *id && network.settings.permanent) {
                     Some(_) => self.cluster.remove_unused_network(name).await,
-                    None => self.cluster.discard_network(*id).await,
+                    None => self.cluster.plumbing().discard_network(*id).await,
                 };
             match result {
                 Err(error) if error.kind() == ErrorKind::Conflict => {

@@ -88,7 +88,7 @@ impl Follower {
         }
         // Containers that started in a network created at the same time belong to the one that has won.
         let has_lost = match copy.link {
-            Link::CopyOf(network) => shared.cluster.has_network(network),
+            Link::CopyOf(network) => shared.cluster.plumbing().has_network(network),
             Link::Leaving {
                 moves_running_containers,
             } => moves_running_containers,
@@ -189,7 +189,8 @@ impl Follower {
         if is_used || (was_retained && !self.has_waited(id, RETENTION_GRACE_PERIOD)) {
             return Ok(Some(EngineDifference::new(name.clone(), *net, None)));
         }
-        if matches!(copy.link, Link::CopyOf(network) if self.shared.cluster.has_network(network)) {
+        if matches!(copy.link, Link::CopyOf(network) if self.shared.cluster.plumbing().has_network(network))
+        {
             self.set_link(
                 id,
                 Link::Leaving {

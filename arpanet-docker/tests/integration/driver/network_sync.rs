@@ -148,6 +148,6 @@ async fn recreates_lost_networks_and_removes_their_orphaned_endpoints(kind: Sync
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert_eq!(a.cluster.reserved(), []);
-    assert_eq!(one.reserved_addresses(), []);
+    assert_eq!(one.plumbing().reserved_addresses(), []);
     assert_eq!(a.cluster.networks(), ["10.1.0.0/16".parse().unwrap()]);
 }

@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use super::target::{ContainerPath, Target};
 use crate::api::error::ApiResult;
-use crate::node::parts::NodeParts;
+use crate::parts::NodeParts;
 
 #[derive(Deserialize)]
 pub(crate) struct AddressPath {

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use crate::api::error::ApiResult;
-use crate::node::parts::NodeParts;
+use crate::parts::NodeParts;
 
 /// The time in which a node that has just started finds a relay to a member with another address family.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);

@@ -26,7 +26,7 @@ use super::containers::{log_options, relay_after};
 use crate::api::error::{ApiError, ApiResult};
 use crate::api::openapi::{Description, Input};
 use crate::api::responses::{JsonLines, Upgrade};
-use crate::node::parts::NodeParts;
+use crate::parts::NodeParts;
 
 /// A JSON request body that contains a spec. Users type these, so a rejection includes the error of the parser.
 pub(crate) struct WithSpec<T>(T);

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 
 use crate::api::error::ApiResult;
-use crate::node::parts::NodeParts;
+use crate::parts::NodeParts;
 
 pub(crate) async fn list(State(state): State<NodeParts>) -> ApiResult<Vec<ListedIngress>> {
     let counts = state.cluster.overlay().ingress_connections().await?;

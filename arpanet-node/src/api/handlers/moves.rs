@@ -13,7 +13,7 @@ use futures_util::{TryStreamExt, stream};
 
 use crate::api::error::{ApiError, ApiResult};
 use crate::api::responses::{JsonLines, VolumeArchive};
-use crate::node::parts::NodeParts;
+use crate::parts::NodeParts;
 
 async fn endpoint(node: &NodeParts) -> Result<Arc<Endpoint>, Error> {
     let endpoint = match &node.endpoint {

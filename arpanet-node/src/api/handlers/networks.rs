@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 
 use crate::api::error::ApiResult;
-use crate::node::parts::NodeParts;
+use crate::parts::NodeParts;
 
 pub(crate) async fn list(State(state): State<NodeParts>) -> ApiResult<Vec<NetworkDetails>> {
     let networks = state.cluster.network_list().into_iter();
@@ -33,7 +33,7 @@ pub(crate) async fn remove(
 ) -> ApiResult<()> {
     // Docker's names are case-sensitive, and those of `create` are not.
     let name = match name.parse::<ServiceName>() {
-        Ok(label) if state.cluster.engine_network(&name).is_none() => label.to_string(),
+        Ok(label) if state.cluster.plumbing().engine_network(&name).is_none() => label.to_string(),
         _ => name,
     };
     state.cluster.remove_unused_network(&name).await?;

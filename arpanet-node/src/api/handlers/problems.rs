@@ -1,46 +1,18 @@
 //! The problems of the cluster, its applications and their data.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use arpanet_client::problems::{ClusterState, Problem};
-use arpanet_client::{ErrorReport, NodeDetails, NodeLinks};
+use arpanet_client::{ErrorReport, NodeDetails};
 use arpanet_core::application::Applications;
 use arpanet_core::cluster::StateChange;
 use arpanet_core::{Cluster, Result};
 use axum::Json;
 use axum::extract::{Query, State};
-use parking_lot::Mutex;
+
 use serde::Deserialize;
-use tokio::time::Instant;
 
 use super::status;
 use crate::api::error::ApiResult;
-use crate::node::parts::NodeParts;
-
-/// Longer than the interval at which the web page of a large cluster asks for the links.
-const LINK_LIFETIME: Duration = Duration::from_secs(30);
-
-/// The last response of `/v1/links`, which costs a call to each node.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct RecentLinks(Arc<Mutex<Option<TimedLinks>>>);
-
-type TimedLinks = (Instant, Vec<NodeLinks>);
-
-impl RecentLinks {
-    pub(super) fn set(&self, links: &[NodeLinks]) {
-        *self.0.lock() = Some((Instant::now(), links.to_vec()));
-    }
-
-    fn get(&self) -> Vec<NodeLinks> {
-        let recent = self
-            .0
-            .lock()
-            .clone()
-            .filter(|it| it.0.elapsed() < LINK_LIFETIME);
-        recent.map(|it| it.1).unwrap_or_default()
-    }
-}
+use crate::parts::NodeParts;
 
 #[derive(Deserialize, schemars::JsonSchema)]
 pub(crate) struct ProblemQuery {

@@ -10,7 +10,7 @@ use axum::extract::{Path, Query, State};
 use serde::Deserialize;
 
 use crate::api::error::ApiResult;
-use crate::node::parts::NodeParts;
+use crate::parts::NodeParts;
 
 pub(crate) async fn list(State(cluster): State<Cluster>) -> ApiResult<Vec<ListedService>> {
     let instances = cluster.instances().await?;

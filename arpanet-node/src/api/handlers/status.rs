@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::api::error::ApiResult;
 use crate::api::handlers::services::to_listed_services;
-use crate::node::parts::NodeParts;
+use crate::parts::NodeParts;
 
 /// The status must be available while weave or Consul hang.
 const BACKEND_TIMEOUT: Duration = Duration::from_secs(1);

@@ -28,7 +28,7 @@ use self::sender::{Sender, parse_address};
 use self::target::{Port, Target, reject_ipv6};
 use crate::api::error::ApiResult;
 use crate::backends::address_families::FamilyTable;
-use crate::node::parts::NodeParts;
+use crate::parts::NodeParts;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The limit for a node that is known to be down. Its containers can still respond while only its agent is stopped.
@@ -247,7 +247,7 @@ impl ClusterState<'_> {
             None => {
                 let claims = &self.snapshot.claims;
                 let of_containers = claims.values().filter_map(|claim| claim.net());
-                let mut networks = of_containers.chain(self.cluster.network_subnets());
+                let mut networks = of_containers.chain(self.cluster.plumbing().network_subnets());
                 claims.contains_key(&ip) || networks.any(|net| net.contains(ip))
             }
         }

@@ -37,7 +37,7 @@ use crate::backends::consul::port_forward::{AllowedUsers, forward_port};
 use crate::backends::consul::settings::ConsulSettings;
 use crate::config::HostConfig;
 use crate::config::settings::RuntimeKind;
-use crate::dns::resolv_conf::ResolvConf;
+use crate::host::resolv_conf::ResolvConf;
 
 /// Consul's port for requests to servers.
 const RPC_PORT: u16 = 8300;

@@ -20,13 +20,10 @@ use async_trait::async_trait;
 
 use self::gossip_socket::GossipSocket;
 use crate::NetworkConfig;
-use crate::agent::descriptor_store::DescriptorStore;
 use crate::config::HostConfig;
 use crate::config::settings::{NodeSettings, OverlayKind};
 use crate::host;
-
-/// The bridge of weave on a host.
-pub const WEAVE_BRIDGE: &str = "weave";
+use crate::process::descriptor_store::DescriptorStore;
 
 /// An overlay with a router namespace, in which servers for containers listen.
 #[async_trait]

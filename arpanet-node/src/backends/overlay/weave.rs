@@ -10,9 +10,10 @@ use arpanet_netlink::{TransportProtocol, process_using_port};
 use arpanet_router::{RouterConfig, UNDERLAY_MARK};
 use arpanet_weave::{ExistingRouter, Weave, WeaveConfig, WeaveOverlay};
 
+use super::OverlayParts;
 use super::gossip_socket::GossipSocket;
-use super::{OverlayParts, WEAVE_BRIDGE};
 use crate::config::settings::NodeSettings;
+use crate::host::underlay_addresses::WEAVE_BRIDGE;
 use crate::{HostConfig, Paths, host};
 
 /// The API of weave routers that others have launched. Routers of arpanet2 have a Unix socket instead.

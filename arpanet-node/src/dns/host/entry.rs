@@ -12,7 +12,7 @@ use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr, listxattr};
 use rustix::io::Errno;
 use tempfile::NamedTempFile;
 
-use crate::dns::resolv_conf::{NETBIRD_BACKUP, RESOLV_CONF, TAILSCALE_BACKUP, with_entry};
+use crate::host::resolv_conf::{NETBIRD_BACKUP, RESOLV_CONF, TAILSCALE_BACKUP, with_entry};
 use crate::state::files::{file_error, if_exists};
 
 /// The kernel's limit for an extended attribute, and for the list of their names (xattr(7)).

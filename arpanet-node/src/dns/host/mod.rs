@@ -26,10 +26,10 @@ pub(crate) use self::entry::remove_entry;
 pub(crate) use self::obstacle::HostDnsSettings;
 use self::obstacle::Obstacle;
 use crate::HostConfig;
-use crate::agent::descriptor_store::DescriptorStore;
-use crate::agent::systemd::run_program;
 use crate::dns::redirect::{HANDOVER_TIME, HostSockets};
-use crate::dns::resolv_conf::{AGENT_ADDRESS, DNS_PORT, RESOLV_CONF, ResolvConf};
+use crate::host::resolv_conf::{AGENT_ADDRESS, DNS_PORT, RESOLV_CONF, ResolvConf};
+use crate::process::descriptor_store::DescriptorStore;
+use crate::process::systemd::run_program;
 
 /// Interval between checks for obstacles outside of the file, such as a newly installed program.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -8,7 +8,7 @@ use arpanet_core::{Error, NodeAddr};
 use arpanet_dns::DnsConfig;
 
 use crate::HostConfig;
-use crate::dns::resolv_conf::{
+use crate::host::resolv_conf::{
     AGENT_ADDRESS, RESOLV_CONF, RESOLVED_STUB, ResolvConf, TAILSCALE_SERVERS, is_forwarder,
     is_host_address,
 };

@@ -16,10 +16,10 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::*;
-use crate::backends::peer_search::PeerHistory;
-use crate::config::edits::Flags;
-use crate::state::backup::Backup;
+use crate::backup::Backup;
+use crate::config_edits::Flags;
 use crate::state::json_files::{NodeState, load_or_create_identity, read_json};
+use crate::state::peers::PeerHistory;
 use crate::state::records;
 
 const NODES: [&str; 3] = ["docker", "process", "classic"];

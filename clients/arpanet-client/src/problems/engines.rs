@@ -1,7 +1,8 @@
 //! The problems of Docker engines, of the memory limits of their containers, and of their own projects.
 
 use arpanet_core::NodeAddr;
-use arpanet_core::application::{EngineFault, adoption_command};
+use arpanet_core::application::EngineFault;
+use arpanet_core::conventions::adoption_command;
 use arpanet_core::discovery::Health;
 
 use super::ProblemLevel::{Failure, Note, Warning};

@@ -142,7 +142,7 @@ pub(super) async fn warn_after_rollout(services: &Services, valid: &ValidSpec) -
 }
 
 fn warn_about_egress(site: &Site, valid: &ValidSpec) -> Option<String> {
-    let mut hosts = site.cluster.host_addresses().into_iter();
+    let mut hosts = site.cluster.plumbing().host_addresses().into_iter();
     let host = hosts.find(|ip| {
         valid
             .spec

@@ -31,7 +31,10 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the other project that owns the network `PROJECT_default`, as Compose's project `acme` can own `acme_shop_default`.
 fn foreign_owner(site: &Site, project: &str) -> Option<String> {
-    let mut network = site.cluster.engine_network(&default_network(project))?;
+    let mut network = site
+        .cluster
+        .plumbing()
+        .engine_network(&default_network(project))?;
     let owner = network.settings.labels.remove(labels::PROJECT);
     owner.filter(|owner| is_foreign(owner, project))
 }
@@ -167,8 +170,9 @@ pub(super) async fn hold_network(site: &Site, container: &Settings) -> Result<Le
         settings.labels = all
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into();
-        let subnet = site.cluster.choose_subnet().await?;
+        let subnet = site.cluster.plumbing().choose_subnet().await?;
         site.cluster
+            .plumbing()
             .add_network(&name, subnet.net(), settings)
             .await?;
         // The next holder of the lock must know the network. The creation of a container reports an engine that lacks it.

@@ -52,7 +52,7 @@ pub(crate) async fn examine(
     };
     let (cluster, is_hidden) = (site.cluster.clone(), site.is_hidden());
     let read = run_blocking(move || {
-        let is_cluster_network = |name: &str| cluster.engine_network(name).is_some();
+        let is_cluster_network = |name: &str| cluster.plumbing().engine_network(name).is_some();
         Ok(project.complete(files, &paths, has_new_volume, &is_cluster_network))
     });
     let files = timeout(SURVEY_TIMEOUT, read).await;

@@ -157,7 +157,7 @@ pub async fn observe_applications(cluster: Cluster) -> arpanet_core::Result<()> 
 fn hide(cluster: &Cluster, snapshot: &Snapshot) -> ContainerSet {
     let hidden = snapshot.without_traffic();
     let names = (hidden.iter()).filter_map(|(node, name)| Some((*node, name.parse().ok()?)));
-    cluster.set_hidden_containers(names.collect());
+    cluster.plumbing().set_hidden_containers(names.collect());
     hidden
 }
 
@@ -166,8 +166,10 @@ fn hide(cluster: &Cluster, snapshot: &Snapshot) -> ContainerSet {
 /// The applications are costly, and most nodes never read them, so their first reader computes them.
 fn apply(cluster: &Cluster, snapshot: Snapshot) {
     let networks = (snapshot.members()).flat_map(|member| member.inventory.kept_networks.clone());
-    cluster.set_kept_networks(networks.collect());
-    cluster.set_applications_with(move || summarize(&snapshot));
+    cluster.plumbing().set_kept_networks(networks.collect());
+    cluster
+        .plumbing()
+        .set_applications_with(move || summarize(&snapshot));
 }
 
 fn summarize(snapshot: &Snapshot) -> Applications {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Context, Poll, Waker};
 
-use arpanet_core::application::INVENTORY_PREFIX;
+use arpanet_core::conventions::INVENTORY_PREFIX;
 use arpanet_core::discovery::{Member, MemberState, Record, RecordKey};
 use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{Cluster, NodeAddr, Result};

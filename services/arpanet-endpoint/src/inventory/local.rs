@@ -240,7 +240,7 @@ impl LocalInventory {
                 listed,
                 inspected: inspected.as_ref(),
                 health: name.parse().ok().and_then(|name| health.get(&name)),
-                is_marked_ready: inventories.site.cluster.is_marked_ready(id),
+                is_marked_ready: inventories.site.cluster.plumbing().is_marked_ready(id),
                 is_drained: Arc::strong_count(&inventories.site.mutex(LocalLock::Withdrawal(id)))
                     > 1,
                 has_address: inventories.site.gives_address(listed),

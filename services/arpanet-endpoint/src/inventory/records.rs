@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::NodeAddr;
-use arpanet_core::application::{INVENTORY_PREFIX, StuckRemoval};
+use arpanet_core::application::StuckRemoval;
+use arpanet_core::conventions::INVENTORY_PREFIX;
 use arpanet_core::discovery::{Record, RecordKey};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};

@@ -69,7 +69,7 @@ pub(super) struct Selection<'a> {
 /// Whether a container still has an address. If an engine stops without live restore, its agent withdraws those of its containers.
 pub(super) fn has_address(cluster: &Cluster, node: NodeAddr, name: &str) -> bool {
     name.parse()
-        .is_ok_and(|name| !cluster.claims_of(node, &name).is_empty())
+        .is_ok_and(|name| !cluster.plumbing().claims_of(node, &name).is_empty())
 }
 
 /// Returns the containers of stopped engines that keep running.

@@ -26,7 +26,9 @@ peer_requests! {
 
 /// Returns the current addresses of a container, followed by its former ones.
 pub(super) fn claimed(site: &Site, node: NodeAddr, name: &ContainerName) -> Vec<AppAddr> {
-    let claims = name.parse().map(|name| site.cluster.claims_of(node, &name));
+    let claims = name
+        .parse()
+        .map(|name| site.cluster.plumbing().claims_of(node, &name));
     let claims = claims.unwrap_or_default();
     let former = claims.iter().flat_map(|claim| {
         (claim.former_addresses.iter()).filter_map(|ip| claim.net()?.addr(*ip).ok())
@@ -77,7 +79,7 @@ pub(crate) async fn grant(services: &Services, request: TakeTurn) -> Streamed {
         let turn = timeout(TURN_TIMEOUT, starts.write_owned()).await.ok();
         let preference = turn
             .as_ref()
-            .map(|_| site.cluster.prefer_addresses(preferred));
+            .map(|_| site.cluster.plumbing().prefer_addresses(preferred));
         let used = async move {
             while preference.as_ref().is_some_and(|own| !own.is_used()) {
                 sleep(POLL_INTERVAL).await;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::replacement::Suffix;
+use arpanet_core::conventions::Suffix;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

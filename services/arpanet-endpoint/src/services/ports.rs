@@ -4,11 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use arpanet_core::conventions::{Suffix, port_owner};
 use arpanet_core::ingress::IngressInstance;
-use arpanet_core::ingress::{
-    HomePorts, IngressStatus, PublicPort, accepting_addresses, port_owner,
-};
-use arpanet_core::replacement::Suffix;
+use arpanet_core::ingress::{HomePorts, IngressStatus, PublicPort, accepting_addresses};
 use arpanet_core::runtime::PublishedPort;
 use tokio::time::{Instant, sleep};
 
@@ -196,7 +194,7 @@ async fn entries(site: &Site, ports: &Ports) -> Vec<IngressStatus> {
     let (cluster, own) = (&site.cluster, ports.all());
     let mut all = [cluster.ingress(), cluster.published_ports()].concat();
     all.retain(|entry| own.contains(&entry.port));
-    cluster.wait_for_ports().await;
+    cluster.plumbing().wait_for_ports().await;
     all
 }
 

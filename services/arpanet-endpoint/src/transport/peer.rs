@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
 
-use arpanet_core::replacement::parse_addresses;
+use arpanet_core::conventions::parse_addresses;
 use arpanet_core::{AppAddr, NodeAddr};
 use hyper::StatusCode;
 use serde::Serialize;

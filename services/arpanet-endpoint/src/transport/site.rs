@@ -110,7 +110,7 @@ impl Site {
 
     /// Whether all engines get a copy of the network with this name.
     pub(crate) fn is_cluster_network(&self, name: &str) -> bool {
-        self.cluster.engine_network(name).is_some()
+        self.cluster.plumbing().engine_network(name).is_some()
     }
 
     /// Returns the cluster networks among these names.
@@ -119,7 +119,7 @@ impl Site {
         names: impl IntoIterator<Item = &'a String>,
     ) -> Vec<Network> {
         let names = names.into_iter();
-        Vec::from_iter(names.filter_map(|name| self.cluster.engine_network(name)))
+        Vec::from_iter(names.filter_map(|name| self.cluster.plumbing().engine_network(name)))
     }
 
     /// Returns the parameters for a request that a client has once sent in this version, which the engine may no longer accept.

@@ -94,7 +94,10 @@ impl SimulatedCluster {
         } else {
             SUBNET
         };
-        let network = nodes[0].add_network(NETWORK, subnet.parse().unwrap(), Default::default());
+        let network =
+            nodes[0]
+                .plumbing()
+                .add_network(NETWORK, subnet.parse().unwrap(), Default::default());
         network.await.unwrap();
         let hosts = nodes.into_iter().zip(versions).map(|(node, version)| {
             let engine = FakeEngine::new(*version, node.local_node().index().into());

@@ -205,7 +205,7 @@ async fn other_nodes_get_both_renamings_of_a_handover_together() {
     };
     let address = |name: &str| {
         let (owner, name) = (cluster.hosts[0].address, name.parse().unwrap());
-        let claims = cluster.node(1).claims_of(owner, &name);
+        let claims = cluster.node(1).plumbing().claims_of(owner, &name);
         claims.first().map(|claim| claim.addr)
     };
     let [first, second] = ["shop-web-1", "shop-web-2"].map(|name| address(name).unwrap());

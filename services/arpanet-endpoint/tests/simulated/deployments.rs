@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::application::{INVENTORY_PREFIX, ServingState};
+use arpanet_core::application::ServingState;
+use arpanet_core::conventions::INVENTORY_PREFIX;
 use arpanet_core::deployment::{
     Applied, ApplyRequest, ApplyStage, ChangeKind, CommandRequest, Manager, ServiceSpec,
 };
@@ -348,7 +349,10 @@ async fn data_stays_through_updates_and_prunes_and_belongs_to_its_project() {
             "other"
         );
         cluster.api(0).remove("Blog/DB", true).await.unwrap();
-        assert_eq!(cluster.node(0).engine_network("blog_default"), None);
+        assert_eq!(
+            cluster.node(0).plumbing().engine_network("blog_default"),
+            None
+        );
     }
 }
 
@@ -566,7 +570,13 @@ async fn a_taken_port_or_name_is_refused_before_a_replica_stops() {
 async fn the_network_of_a_project_ends_with_its_last_container() {
     let cluster = SimulatedCluster::with_images().await;
     let blog = |image| ServiceSpec::new("blog/web", ContainerSpec::image(image)).failover(true);
-    let has_network = || cluster.node(0).engine_network("blog_default").is_some();
+    let has_network = || {
+        cluster
+            .node(0)
+            .plumbing()
+            .engine_network("blog_default")
+            .is_some()
+    };
     cluster.apply(0, &blog("crashing")).await.unwrap_err();
     assert!(!has_network());
     let command = CommandRequest::new(&blog("healthy"), ["migrate"]);

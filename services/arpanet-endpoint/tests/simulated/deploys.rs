@@ -313,9 +313,9 @@ async fn former_addresses_stay_redirected_while_a_restarted_agent_waits_for_its_
     // Docker's network driver reserves the address of each container. The simulated engine does not use it.
     for target in before.values() {
         let (net, ip) = (target.net().unwrap(), Some(target.ip()));
-        let _refused_for_other_nodes = cluster.node(2).reserve(net, ip).await;
+        let _refused_for_other_nodes = cluster.node(2).plumbing().reserve(net, ip).await;
     }
-    assert_eq!(cluster.node(2).reserved_addresses().len(), 1);
+    assert_eq!(cluster.node(2).plumbing().reserved_addresses().len(), 1);
 
     world.kill_agent(restarted);
     world.stop_engine(restarted);

@@ -378,7 +378,12 @@ async fn a_container_fails_over_after_a_prune_of_its_deputies_and_leaves_nothing
         cluster.power_off(*other).await;
         cluster.power_on(*other).await;
         cluster.prune(*other).await;
-        assert!(cluster.node(*other).is_network_used_elsewhere(NETWORK));
+        assert!(
+            cluster
+                .node(*other)
+                .plumbing()
+                .is_network_used_elsewhere(NETWORK)
+        );
     }
     wait(320).await;
     assert_eq!(cluster.names(&others), "job-1");
@@ -394,7 +399,12 @@ async fn a_container_fails_over_after_a_prune_of_its_deputies_and_leaves_nothing
         .unwrap();
     assert_no_keepers(&cluster);
     cluster.settle().await;
-    assert!(!cluster.node(host).is_network_used_elsewhere(NETWORK));
+    assert!(
+        !cluster
+            .node(host)
+            .plumbing()
+            .is_network_used_elsewhere(NETWORK)
+    );
 }
 
 #[tokio::test(start_paused = true)]

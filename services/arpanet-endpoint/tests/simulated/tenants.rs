@@ -173,6 +173,7 @@ async fn the_network_of_another_project_is_neither_joined_nor_removed() {
     let subnet = "10.2.0.0/24".parse().unwrap();
     cluster
         .node(0)
+        .plumbing()
         .add_network(name, subnet, settings)
         .await
         .unwrap();
@@ -180,7 +181,7 @@ async fn the_network_of_another_project_is_neither_joined_nor_removed() {
     let message = "the network acme_blog_default belongs to the project acme";
     assert_conflicts(&cluster, &service("acme_blog/web"), message).await;
     cluster.api(0).remove("acme_blog/web", true).await.unwrap();
-    assert!(cluster.node(0).engine_network(name).is_some());
+    assert!(cluster.node(0).plumbing().engine_network(name).is_some());
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use arpanet_core::replacement::Suffix;
+use arpanet_core::conventions::Suffix;
 use arpanet_core::{ErrorKind, NodeAddr, label};
 
 use super::fit::{ASSUMED_MEMORY_BYTES, Demands, Host};

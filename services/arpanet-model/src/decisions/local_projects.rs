@@ -1,6 +1,6 @@
 //! Handles the containers of a project that still runs on one engine, in a network of that engine.
 
-use arpanet_core::application::adoption_command;
+use arpanet_core::conventions::adoption_command;
 
 use super::survey::Survey;
 use crate::docker::labels;

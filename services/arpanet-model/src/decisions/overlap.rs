@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use arpanet_core::conventions::MAX_NAME_LENGTH;
 use arpanet_core::ingress::PublicPort;
 use arpanet_core::label;
-use arpanet_core::replacement::MAX_NAME_LENGTH;
 use serde_json::json;
 
 use super::publication::Publication;

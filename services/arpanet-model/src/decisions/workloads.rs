@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use arpanet_core::replacement::MAX_NAME_LENGTH;
+use arpanet_core::conventions::MAX_NAME_LENGTH;
 use arpanet_core::{NodeAddr, label};
 
 use super::fit::{Demands, Host};

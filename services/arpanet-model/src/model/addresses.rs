@@ -1,6 +1,6 @@
 //! The addresses of a replica. Its containers take turns with them, and the cluster redirects those that are unused.
 
-use arpanet_core::replacement::parse_addresses;
+use arpanet_core::conventions::parse_addresses;
 use arpanet_core::{AppAddr, label};
 
 use crate::docker::Labels;

@@ -1,7 +1,7 @@
 //! Who a container is: its service, its replica, and its place among the containers of that replica.
 
+use arpanet_core::conventions::Suffix;
 use arpanet_core::label;
-use arpanet_core::replacement::Suffix;
 
 use super::Generation;
 use super::Workload;

@@ -1,7 +1,7 @@
 //! The containers of a service, as far as their replacement depends on them.
 
 use arpanet_core::application::ServingState;
-use arpanet_core::replacement::Suffix;
+use arpanet_core::conventions::Suffix;
 use arpanet_core::{AppAddr, NodeAddr};
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -204,6 +204,7 @@ impl EngineCluster {
             (Vec::new(), Vec::from_iter(target.parse::<Ipv4Addr>()));
         for (name, endpoint) in client.endpoints() {
             let subnet = node
+                .plumbing()
                 .engine_network(&name)
                 .expect("it is a network of the cluster")
                 .net
@@ -223,7 +224,10 @@ impl EngineCluster {
             };
             addresses.extend(running.iter().any(has_name).then_some(ip));
         }
-        let filter = EgressFilter::new(&endpoints, &Vec::from_iter(node.host_addresses()));
+        let filter = EgressFilter::new(
+            &endpoints,
+            &Vec::from_iter(node.plumbing().host_addresses()),
+        );
         addresses
             .into_iter()
             .any(|ip| filter.allows(SocketAddrV4::new(ip, port.parse().unwrap())))

@@ -92,7 +92,7 @@ impl Host {
     /// Does the work of the network driver and of the Docker runtime, until the host is off.
     pub(super) fn attach(&mut self, world: &World, node: Cluster) {
         let (engine, cluster) = (self.engine.clone(), node.clone());
-        let mut changes = node.network_changes();
+        let mut changes = node.plumbing().network_changes();
         let copy_networks = move || {
             let networks = cluster
                 .network_list()
@@ -202,7 +202,7 @@ impl Mirror {
             .filter(|_| spec.nets.is_empty())
             .collect::<Vec<_>>()
         {
-            if let Some(network) = self.node.engine_network(name) {
+            if let Some(network) = self.node.plumbing().engine_network(name) {
                 spec = spec.net(network.net);
             }
         }

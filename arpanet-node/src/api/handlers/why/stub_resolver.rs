@@ -16,7 +16,7 @@ use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, openat2};
 use tokio::time::timeout;
 
 use super::probe::connect_udp;
-use crate::dns::resolv_conf::{DNS_PORT, ResolvConf};
+use crate::host::resolv_conf::{DNS_PORT, ResolvConf};
 
 /// The default of glibc and musl.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use arpanet_core::replacement::Suffix;
+use arpanet_core::conventions::Suffix;
 use hyper::header::USER_AGENT;
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
-use arpanet_core::replacement::Suffix;
+use arpanet_core::conventions::Suffix;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::sleep;

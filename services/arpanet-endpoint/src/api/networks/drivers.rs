@@ -39,7 +39,7 @@ pub(super) fn restore(network: &mut Value) {
 
 /// Returns the driver that clients see for a network of the cluster.
 pub(crate) fn shown_driver(site: &Site, name: &str) -> Option<String> {
-    let network = site.cluster.engine_network(name)?;
+    let network = site.cluster.plumbing().engine_network(name)?;
     let requested = network.settings.labels.get(DRIVER_LABEL);
     Some(requested.map_or(NETWORK_DRIVER, String::as_str).to_owned())
 }

@@ -14,9 +14,12 @@ use crate::transport::{Query, Site};
 /// ids, Compose would recreate the containers on all other engines.
 pub(crate) fn cluster_id(site: &Site, name: &str) -> Option<String> {
     let cluster = &site.cluster;
-    let id = match cluster.engine_network(name) {
+    let id = match cluster.plumbing().engine_network(name) {
         Some(network) => network.id.to_string(),
-        None => match cluster.network_id(name, cluster.retained_subnet(name)?) {
+        None => match cluster
+            .plumbing()
+            .network_id(name, cluster.plumbing().retained_subnet(name)?)
+        {
             Some(id) => id.to_string(),
             None => format!("{:016x}", stable_hash(name)),
         },

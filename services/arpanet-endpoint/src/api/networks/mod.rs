@@ -97,7 +97,7 @@ async fn find(
 async fn find_used(site: &Site, reference: &str, request: Request) -> Result<Vec<(Engine, Value)>> {
     let (nodes, name) = (site.nodes(), name_of(site, reference));
     if site.is_cluster_network(&name) {
-        let mut users = site.cluster.nodes_in_network(&name);
+        let mut users = site.cluster.plumbing().nodes_in_network(&name);
         users.insert(site.local.node);
         let users =
             nodes.select(|node| users.contains(&node.address) || !node.has_current_inventory());
@@ -156,11 +156,11 @@ async fn prune(site: &Site, request: &Request) -> Result<Response> {
     let is_complete = site.nodes().ping_all().await?.is_empty();
     for network in list(site, Request::get("/networks")).await? {
         let (name, created) = (network["Name"].text(), network["Created"].text());
-        let in_cluster = site.cluster.engine_network(name);
+        let in_cluster = site.cluster.plumbing().engine_network(name);
         if !ON_EVERY_ENGINE.contains(&name)
             && network["ConfigOnly"] != true
             && in_cluster.is_none_or(|network| is_complete && !network.settings.permanent)
-            && !site.cluster.is_network_used_elsewhere(name)
+            && !site.cluster.plumbing().is_network_used_elsewhere(name)
             && filters.allow(&network["Labels"], created)
             && remove(site, name).await.is_ok()
         {

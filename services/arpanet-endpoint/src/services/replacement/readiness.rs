@@ -139,6 +139,7 @@ pub(crate) async fn verify_here(site: &Site, request: Verify) -> Result<Result<(
     let verdict = trial.wait().await?;
     if verdict.is_ok() {
         site.cluster
+            .plumbing()
             .mark_ready(&trial.name, &request.former)
             .await?;
     }
@@ -219,7 +220,7 @@ impl Trial<'_> {
 
     async fn pass_checks(&self) -> Result<(), String> {
         let has_own_check = loop {
-            match self.site.cluster.check_result(&self.name) {
+            match self.site.cluster.plumbing().check_result(&self.name) {
                 Some(ContainerHealth::Failing { why }) => {
                     return Err(format!("{}: {why}", Defect::Unhealthy));
                 }

@@ -177,7 +177,9 @@ pub(crate) async fn confirm_handover(
     name: &ContainerName,
 ) -> Result<()> {
     let container = name.parse()?;
-    let applied = (site.cluster).wait_for_container(node, &container, RECORD_TIMEOUT);
+    let applied = (site.cluster)
+        .plumbing()
+        .wait_for_container(node, &container, RECORD_TIMEOUT);
     match applied.await {
         true => Ok(()),
         false => Err(Error::unavailable(format!("{name} has no address"))),

@@ -124,8 +124,11 @@ impl<'a> Withdrawal<'a> {
         };
         let sockets = Sockets::of(site, container).await.unwrap_or_default();
         let former = addresses::of_predecessor(site, container);
-        let is_due =
-            self.needs_drain(&sockets) && !site.cluster.is_container_drained(container.name());
+        let is_due = self.needs_drain(&sockets)
+            && !site
+                .cluster
+                .plumbing()
+                .is_container_drained(container.name());
         let withdrawal = is_due.then(|| site.mutex(LocalLock::Withdrawal(container.id())));
         if withdrawal.is_some() {
             let _ = timeout(limit_of(container, &request.parameters), self.drain()).await;

@@ -78,7 +78,7 @@ impl Run {
                 let mut instances = ports.into_iter().flat_map(|port| port.instances);
                 instances.any(|it| it.node == address && it.container == name)
             };
-            let claims = node.claims_of(address, &name);
+            let claims = node.plumbing().claims_of(address, &name);
             let is_target = redirects
                 .values()
                 .any(|to| claims.iter().any(|it| it.addr == *to));

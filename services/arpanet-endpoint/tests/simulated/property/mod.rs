@@ -17,7 +17,7 @@ mod reads;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use arpanet_core::replacement::Suffix;
+use arpanet_core::conventions::Suffix;
 use arpanet_testkit::engine::Container;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use arpanet_core::replacement::Suffix;
+use arpanet_core::conventions::Suffix;
 use arpanet_endpoint::Access;
 use arpanet_testkit::engine::{Container, filters};
 use futures_util::future::join_all;

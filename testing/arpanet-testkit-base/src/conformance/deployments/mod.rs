@@ -98,6 +98,6 @@ async fn remove(harness: &Harness, spec: &ServiceSpec) -> TestResult {
 
 #[test]
 fn every_test_quotes_the_contract() {
-    let source = include_str!("../../../../../arpanet-core/src/deployment/mod.rs");
+    let source = include_str!("../../../../../arpanet-core/src/deployments/deployment/mod.rs");
     super::contract_test::assert_quoted(source, SUITE);
 }

@@ -76,6 +76,6 @@ fn key(name: &str) -> TestResult<Key> {
 
 #[test]
 fn every_test_quotes_the_contract() {
-    let source = include_str!("../../../../../arpanet-core/src/kv.rs");
+    let source = include_str!("../../../../../arpanet-core/src/layers/kv.rs");
     super::contract_test::assert_quoted(source, SUITE);
 }

@@ -190,10 +190,10 @@ async fn wait_for_state(
 #[test]
 fn every_test_quotes_the_contract() {
     let source = concat!(
-        include_str!("../../../../../arpanet-core/src/runtime/capabilities.rs"),
-        include_str!("../../../../../arpanet-core/src/runtime/mod.rs"),
-        include_str!("../../../../../arpanet-core/src/runtime/pull.rs"),
-        include_str!("../../../../../arpanet-core/src/runtime/spec.rs")
+        include_str!("../../../../../arpanet-core/src/layers/runtime/capabilities.rs"),
+        include_str!("../../../../../arpanet-core/src/layers/runtime/mod.rs"),
+        include_str!("../../../../../arpanet-core/src/layers/runtime/pull.rs"),
+        include_str!("../../../../../arpanet-core/src/layers/runtime/spec.rs")
     );
     super::contract_test::assert_quoted(source, SUITE);
 }

@@ -1,0 +1,10 @@
+//! The address plan, and the names, networks and ports that are built on it.
+
+pub mod addr;
+pub mod claim;
+pub mod conventions;
+pub mod ingress;
+pub mod name;
+pub mod network;
+pub(crate) mod overlap;
+pub(crate) mod port;

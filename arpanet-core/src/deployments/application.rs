@@ -1,0 +1,422 @@
+//! The applications of a cluster: their services with the state of each container, and their data.
+//!
+//! The cluster endpoint collects them from all Docker engines; see [`Cluster::applications`](crate::Cluster::applications).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use derive_more::{Constructor, Display};
+use serde::{Deserialize, Serialize};
+
+use crate::NodeAddr;
+use crate::deployments::revision::Revision;
+use crate::relocation::{FailoverObstacle, ProtectedContainer};
+#[doc(hidden)]
+pub use crate::renamed::application::*;
+
+/// The applications of all nodes. A node that is unreachable counts with its last known containers and data.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Applications {
+    /// The services, sorted by name.
+    pub services: Vec<ApplicationService>,
+    /// The containers, volumes and paths that exist on several nodes.
+    pub duplicates: Vec<Duplicate>,
+    /// The data that only one node has, such as "the volume db".
+    pub data: BTreeMap<NodeAddr, Vec<String>>,
+    /// The names of the volumes whose files are on one node.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<NodeAddr, BTreeSet<String>>,
+    /// The containers that should fail over, and cannot.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failover_obstacles: Vec<FailoverObstacle>,
+    /// The containers and volumes that an engine keeps refusing to remove.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stuck_removals: Vec<StuckRemoval>,
+    /// The containers that would fail over.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub protected: Vec<ProtectedContainer>,
+    /// The engines of live nodes that do not work, by their own node's verdict.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub engine_faults: BTreeMap<NodeAddr, EngineFault>,
+    /// The sum of the memory limits of the running containers that an endpoint has created on each node, in bytes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub memory_limits: BTreeMap<NodeAddr, u64>,
+    /// The nodes that run several members of one group.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub crowded_groups: Vec<CrowdedGroup>,
+    /// The projects of Compose that run on a node's own engine, and in no network of the cluster.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub local_projects: BTreeMap<NodeAddr, BTreeSet<String>>,
+}
+
+/// Containers of a project that have the same label `arpanet.group`, and share a node. The loss of that node takes them all.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct CrowdedGroup {
+    /// Their node.
+    pub node: NodeAddr,
+    /// The value of the label.
+    pub group: String,
+    /// Their names, sorted.
+    pub containers: Vec<String>,
+}
+
+/// What is wrong with the Docker engine of a node. `Display` writes the end of a sentence about the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum EngineFault {
+    /// It accepts no connections.
+    #[display("has an engine that does not respond")]
+    Stopped,
+    /// It accepts connections, and does not respond. Its containers usually still serve.
+    #[display("has a frozen engine")]
+    Frozen,
+    /// It responds, but its containerd does not. No container can start or stop.
+    #[display("has an engine whose containerd does not respond")]
+    RuntimeHung,
+    /// The file system with its data has no free space, or no free inodes.
+    #[display("has a full disk")]
+    DiskFull,
+    /// A fault of a later version.
+    #[serde(other)]
+    #[display("has an engine that does not work")]
+    Unknown,
+}
+
+/// An object that a move has replaced, or a client has removed, and that its engine does not remove. Its node keeps trying.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct StuckRemoval {
+    /// The object's node.
+    pub node: NodeAddr,
+    /// The object, such as "the volume db".
+    pub object: String,
+    /// The error of the engine.
+    pub reason: String,
+}
+
+/// A service of a project, or the other Docker containers with one value of `arpanet.service`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ApplicationService {
+    /// `PROJECT/SERVICE`, or without Compose the value of `arpanet.service`.
+    pub name: String,
+    /// The project of Compose, or of `apply`.
+    pub project: Option<String>,
+    /// The number of containers that are `running` or `starting`.
+    pub running: usize,
+    /// The number of containers that are not `stopped`, `hidden`, `standby` or `replaced`. A missing replica counts, as a `lost` container.
+    pub expected: usize,
+    /// All containers, sorted by node and name.
+    pub containers: Vec<ServiceContainer>,
+    /// The replacement of its containers, while one is under way.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deploy: Option<Deploy>,
+    /// Whether a call of `apply` has created it, and not Compose.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_applied: bool,
+    /// Its last revisions, with the current one first. Empty unless a client of the cluster has created the service.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub history: Vec<Revision>,
+    /// A revision that one side of a partition has deployed, and that has lost against a later change of the other side.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overruled: Option<Revision>,
+}
+
+/// The replacement of a service's containers by successors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Deploy {
+    /// The cause.
+    #[serde(default)]
+    pub kind: DeployKind,
+    /// Whether it makes progress.
+    pub state: DeployState,
+    /// The number of replicas that run the new version.
+    pub replaced: usize,
+    /// The number of replicas.
+    pub total: usize,
+}
+
+impl fmt::Display for Deploy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.kind, self.state) {
+            (DeployKind::Deploy, state) => {
+                write!(f, "{state}, {} of {} replaced", self.replaced, self.total)
+            }
+            (DeployKind::Move, DeployState::Deploying) => write!(f, "moving"),
+            (DeployKind::Failover, DeployState::Deploying) => write!(f, "failing over"),
+            (kind, DeployState::Stuck) => write!(f, "{kind} stuck"),
+            (kind, state) => write!(f, "{kind} {state}"),
+        }
+    }
+}
+
+/// The cause of a [`Deploy`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum DeployKind {
+    /// An operator moves a container to another node.
+    Move,
+    /// A container of a dead host starts on another node.
+    Failover,
+    /// A client has created a new version.
+    #[default]
+    #[serde(other)]
+    Deploy,
+}
+
+/// The progress of a [`Deploy`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum DeployState {
+    /// Successors are starting, or wait for their start.
+    #[display("deploying")]
+    Deploying,
+    /// A successor has not become ready, and the predecessors return.
+    #[display("rolling back")]
+    RollingBack,
+    /// The client of the remaining successors has ended without starting them, or their node is unreachable.
+    #[display("deploy stuck")]
+    Stuck,
+    /// A state of a later version.
+    #[serde(other)]
+    #[display("unknown")]
+    Unknown,
+}
+
+impl ApplicationService {
+    /// Creates a service, and counts its containers.
+    #[must_use]
+    pub fn new(
+        name: String,
+        project: Option<String>,
+        mut containers: Vec<ServiceContainer>,
+    ) -> Self {
+        containers.sort_by(|a, b| (a.node, &a.name).cmp(&(b.node, &b.name)));
+        let states = containers.iter().map(|container| container.state);
+        Self {
+            running: states.clone().filter(|state| state.is_running()).count(),
+            expected: states.filter(|state| state.is_expected()).count(),
+            name,
+            project,
+            containers,
+            deploy: None,
+            is_applied: false,
+            history: Vec::new(),
+            overruled: None,
+        }
+    }
+
+    /// Returns the name without the project.
+    #[must_use]
+    pub fn short_name(&self) -> &str {
+        let project = self.project.as_deref();
+        let rest = project.and_then(|project| self.name.strip_prefix(project)?.strip_prefix('/'));
+        rest.unwrap_or(&self.name)
+    }
+}
+
+/// A container of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ServiceContainer {
+    /// Its node.
+    pub node: NodeAddr,
+    /// Its name.
+    pub name: String,
+    /// Whether it serves.
+    pub state: ServingState,
+    /// The cause of a failure, as the end of a sentence about the container: "has exited with code 1".
+    pub reason: Option<String>,
+    /// The same for programs, if the state has several causes that need different remedies. Nodes of version 0.1.3 report none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<Cause>,
+}
+
+impl ServiceContainer {
+    /// Creates a container without a cause.
+    #[must_use]
+    pub const fn new(
+        node: NodeAddr,
+        name: String,
+        state: ServingState,
+        reason: Option<String>,
+    ) -> Self {
+        Self {
+            node,
+            name,
+            state,
+            reason,
+            cause: None,
+        }
+    }
+}
+
+/// Why a container does not serve as it should. `Display` writes its [reason].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Cause {
+    /// Its node is down, and a deputy is about to take it over.
+    #[display("{}", reason::AWAITS_FAILOVER)]
+    AwaitsFailover,
+    /// It had data, and its engine no longer has it, although no command has stopped or removed it.
+    #[display("{}", reason::VANISHED)]
+    Vanished,
+    /// It had data, and its node was removed from the cluster, or has lost its state.
+    #[display("{}", reason::GIVEN_UP)]
+    GivenUp,
+    /// It fails a check of its engine, or of the label `arpanet.check`.
+    #[display("{}", reason::UNHEALTHY)]
+    Unhealthy,
+    /// A client has paused it.
+    #[display("{}", reason::PAUSED)]
+    Paused,
+    /// It runs without any network, although it was created in one.
+    #[display("{}", reason::DISCONNECTED)]
+    Disconnected,
+    /// It is lost and should fail over, but a majority or a deputy is missing, or the attempt has failed. Its reason has the details.
+    #[display("cannot fail over")]
+    FailoverBlocked,
+    /// Its service is global, and its node lacks it, or has an earlier version of it. Its reason has the details.
+    #[display("is missing or outdated")]
+    NotSpread,
+    /// The replica should run, and no node has a container for it. Its node is the one whose client has deployed the service.
+    #[display("is missing")]
+    Missing,
+    /// It should run, and a command on its engine's own socket has stopped it.
+    #[display("was stopped outside of the cluster endpoint")]
+    StoppedOutside,
+    /// It waits for its first start, and the command that has created it has ended.
+    #[display("has not been started")]
+    Interrupted,
+    /// It belongs to a service of `apply`, and has another revision than the desired one.
+    #[display("has another revision than the desired one")]
+    Outdated,
+    /// A cause of a later version.
+    #[serde(other)]
+    #[display("has failed")]
+    Unknown,
+}
+
+/// The [reasons](ServiceContainer::reason) that belong to a [`Cause`]. Programs should compare that instead.
+pub mod reason {
+    /// Its node is down, and a deputy is about to take it over.
+    pub const AWAITS_FAILOVER: &str =
+        "is lost with its node, and fails over after the grace period";
+    /// It had data, and its engine no longer has it, although no command has stopped or removed it.
+    pub const VANISHED: &str = "has vanished without a command";
+    /// It had data, and its node was removed from the cluster, or has lost its state.
+    pub const GIVEN_UP: &str = "was given up with its node";
+    /// It fails a check of its engine, or of the label `arpanet.check`.
+    pub const UNHEALTHY: &str = "fails its health check";
+    /// A client has paused it.
+    pub const PAUSED: &str = "is paused";
+    /// It runs without any network, although it was created in one.
+    pub const DISCONNECTED: &str = "has lost its networks";
+}
+
+/// Whether a container of a service serves, or else why not.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum ServingState {
+    /// It runs, and passes its health checks if it has any.
+    Running,
+    /// It runs, and has not passed its health check yet.
+    Starting,
+    /// It has not started yet, and its client can still start it.
+    Created,
+    /// It fails its health check, is paused, or has lost its networks.
+    Failing,
+    /// It has exited, and its restart policy starts it again. Between repeated crashes, it also has this state while it runs.
+    Restarting,
+    /// It has exited with an error without a command, or has not started.
+    Crashed,
+    /// Its node is down, its engine does not respond, or no engine has it any more.
+    Lost,
+    /// A command has stopped it, or it has exited with 0.
+    Stopped,
+    /// It gets no traffic, because it is a duplicate of an established container.
+    Hidden,
+    /// It gets no traffic until it has started, and is ready to replace another container.
+    Standby,
+    /// It gets no new connections, and is removed at the end of a deploy.
+    Replaced,
+    /// A state of a later version.
+    #[serde(other)]
+    Unknown,
+}
+
+impl ServingState {
+    /// Whether the container counts as running.
+    #[must_use]
+    pub const fn is_running(self) -> bool {
+        matches!(self, Self::Running | Self::Starting)
+    }
+
+    /// Whether the container should run.
+    #[must_use]
+    pub const fn is_expected(self) -> bool {
+        !matches!(
+            self,
+            Self::Stopped | Self::Hidden | Self::Standby | Self::Replaced | Self::Unknown
+        )
+    }
+
+    /// Whether the container degrades the cluster.
+    #[must_use]
+    pub const fn is_failure(self) -> bool {
+        matches!(
+            self,
+            Self::Failing | Self::Restarting | Self::Crashed | Self::Lost
+        )
+    }
+}
+
+/// A name that exists on several nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Duplicate {
+    /// The kind of the copies.
+    pub kind: DuplicateKind,
+    /// The node and the name of each copy.
+    pub copies: Vec<(NodeAddr, String)>,
+}
+
+/// The kind of the copies of a [`Duplicate`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum DuplicateKind {
+    /// Containers with data in one network. The first one is established, and only that one gets traffic.
+    Data,
+    /// Volumes.
+    Volume,
+    /// Writable paths that one Compose service has used.
+    Path,
+    /// Other containers, of which the cluster endpoint has created at least one.
+    #[serde(other)]
+    Name,
+}

@@ -1,0 +1,286 @@
+//! Services with replicas on several nodes: deploys without a failed request, rollbacks, logs and volumes.
+//!
+//! A [`ServiceSpec`] describes a service, and [`Deployments::apply`] makes the cluster run it. `Node::deployments` of `arpanet-node`,
+//! `NodeClient::deployments` of `arpanet-client` and the `SimulatedCluster` of `arpanet-testkit` all return this trait.
+//!
+//! ```
+//! use arpanet_core::deployment::{Deployments, ServiceSpec};
+//! use arpanet_core::runtime::ContainerSpec;
+//!
+//! async fn deploy(deployments: &dyn Deployments) -> arpanet_core::Result<()> {
+//!     let container = ContainerSpec::image("nginx:1").ingress("8080:80".parse()?);
+//!     let web = ServiceSpec::new("shop/web", container).replicas(3).failover(true);
+//!     let applied = deployments.apply(&web).await?.finished().await?;
+//!     println!("{} replicas run", applied.deployment.running);
+//!     Ok(())
+//! }
+//! ```
+
+mod operation;
+mod requests;
+mod results;
+mod spec;
+mod untrusted;
+
+use std::fmt;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+
+pub use self::operation::{Operation, Update};
+pub use self::requests::{ApplyRequest, CommandRequest, ExecRequest};
+pub use self::results::{
+    Applied, ApplyEvent, ApplyStage, ChangeKind, Deployment, LogLine, Manager, PlannedChange,
+    Replica, ReplicaUsage, ServiceRemoval, VolumeStatus,
+};
+pub use self::spec::{FileSpec, ServiceSpec};
+pub use crate::deployments::revision::{PastVersion, Revision, RollbackRequest};
+use crate::runtime::{Exec, LogOptions};
+use crate::{Error, ErrorKind, Result};
+
+/// The bytes of an image as `docker save` writes them.
+pub type ImageArchive = BoxStream<'static, std::io::Result<Bytes>>;
+
+/// Deploys services on the Docker engines of a cluster. Any node with Docker can do that, and all give the same results.
+///
+/// The name of a service is `PROJECT/SERVICE`. The cluster stores its desired state, and creates a replica without data again that was lost
+/// outside of the cluster's APIs, as by a command on an engine's own socket.
+///
+/// # Errors
+/// All calls can fail with:
+/// - [`Unsupported`](crate::ErrorKind::Unsupported) on a node without Docker
+/// - [`Unavailable`](crate::ErrorKind::Unavailable) if the node has stopped, or the connection to it is lost
+/// - [`InvalidInput`](crate::ErrorKind::InvalidInput) for an invalid name or [spec](ServiceSpec::validate)
+#[cfg_attr(feature = "mock", mockall::automock)]
+#[async_trait]
+pub trait Deployments: fmt::Debug + Send + Sync + 'static {
+    /// Same as [`apply_with`](Self::apply_with), with the default options.
+    async fn apply(&self, spec: &ServiceSpec) -> Result<Operation<ApplyEvent, Applied>> {
+        self.apply_with(&ApplyRequest::new(spec.clone())).await
+    }
+
+    /// Creates, updates or scales a service. The operation ends when all replicas are ready. An unchanged spec changes nothing.
+    ///
+    /// Calls for one service take turns, so this first waits for an earlier one. If the caller drops the operation or dies, the nodes
+    /// finish it or roll it back. A second call continues what remains, starts stopped replicas, and replaces lost ones without data.
+    ///
+    /// # Errors
+    /// The running version stays after all of these, except for `NotReady`. The call itself returns:
+    /// - [`Conflict`](crate::ErrorKind::Conflict) if the service belongs to Compose, or does not have the expected version
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if a version is expected, and no majority of the nodes responds
+    /// - [`Incompatible`](crate::ErrorKind::Incompatible) if a node with Docker has version 0.1.3 or older
+    ///
+    /// The operation returns:
+    /// - [`NotFound`](crate::ErrorKind::NotFound) for a missing image or network, and the other errors of a [pull](crate::Runtime::pull)
+    /// - [`Conflict`](crate::ErrorKind::Conflict) if no node fits
+    /// - [`RolledBack`](crate::ErrorKind::RolledBack) if a new replica does not become ready. The message has the reason and the log.
+    /// - [`NotReady`](crate::ErrorKind::NotReady) for the same, if the replica has already started on its data, or was not new
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if the data of the service is on an unreachable node, or a node fails meanwhile
+    async fn apply_with(&self, request: &ApplyRequest) -> Result<Operation<ApplyEvent, Applied>>;
+
+    /// Gives a service this number of replicas, from 1 to 200, with its current revision. Stopped replicas start.
+    ///
+    /// Turns, cancellation and a second call are as for [`apply_with`](Self::apply_with).
+    ///
+    /// # Errors
+    /// Those of [`apply_with`](Self::apply_with) and of [`history`](Self::history).
+    async fn scale(&self, name: &str, replicas: u32) -> Result<Operation<ApplyEvent, Applied>> {
+        let _ = (name, replicas);
+        Err(not_implemented("scale"))
+    }
+
+    /// Stops all replicas after their last request. The service keeps its spec, history and volumes, and stays stopped, also after a reboot.
+    ///
+    /// The replicas of an unreachable node stop when it returns. The call continues if the caller drops the operation. A second call does nothing.
+    ///
+    /// # Errors
+    /// Those of [`history`](Self::history), and [`Conflict`](crate::ErrorKind::Conflict) if the service belongs to Compose.
+    async fn stop(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        let _ = name;
+        Err(not_implemented("stop"))
+    }
+
+    /// Starts the stopped replicas of a service, and waits until they are ready. This equals [`scale`](Self::scale) with their present number.
+    ///
+    /// # Errors
+    /// Those of [`scale`](Self::scale).
+    async fn start(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        let _ = name;
+        Err(not_implemented("start"))
+    }
+
+    /// Restarts the replicas one at a time, each after its last request. The next one waits until that is ready. Stopped replicas start.
+    ///
+    /// The call continues if the caller drops the operation. A second call restarts them again.
+    ///
+    /// # Errors
+    /// Those of [`stop`](Self::stop). After these two errors of the operation, the further replicas keep running:
+    /// - [`NotReady`](crate::ErrorKind::NotReady) if a replica does not become ready
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if its node is unreachable
+    async fn restart(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
+        let _ = name;
+        Err(not_implemented("restart"))
+    }
+
+    /// Returns the state and the version of a service. The replicas of an unreachable node have their last known state.
+    ///
+    /// # Errors
+    /// [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist, and has no running command.
+    async fn get(&self, name: &str) -> Result<Deployment>;
+
+    /// Returns all services, sorted by name. Services of Compose are included.
+    async fn list(&self) -> Result<Vec<Deployment>>;
+
+    /// Returns the output of all replicas. With `follow`, it includes later replicas, and ends when the service is removed.
+    ///
+    /// A running command counts as a replica. `tail` counts for each replica. The lines of one replica are in order. Dropping the stream ends it.
+    ///
+    /// # Errors
+    /// [`NotFound`](crate::ErrorKind::NotFound) if the service has no containers.
+    async fn logs(
+        &self,
+        name: &str,
+        options: LogOptions,
+    ) -> Result<BoxStream<'static, Result<LogLine>>>;
+
+    /// Measures the processor time and the memory of each running replica and command, sorted by name. That takes 1 to 2 s.
+    ///
+    /// The containers of unreachable nodes are missing.
+    ///
+    /// # Errors
+    /// [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist.
+    async fn usage(&self, name: &str) -> Result<Vec<ReplicaUsage>> {
+        let _ = name;
+        Err(not_implemented("usage"))
+    }
+
+    /// Returns the spec of the current revision, with the desired number of replicas.
+    ///
+    /// Without `with_secrets`, the values of its variables and the contents of its files are empty.
+    ///
+    /// # Errors
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist, belongs to Compose, or was last applied with version 0.1.4
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if all nodes that store the spec are unreachable
+    /// - [`Incompatible`](crate::ErrorKind::Incompatible) if a node with Docker has version 0.1.4 or older
+    async fn spec(&self, name: &str, with_secrets: bool) -> Result<ServiceSpec> {
+        let _ = (name, with_secrets);
+        Err(not_implemented("spec"))
+    }
+
+    /// Returns the last three revisions of a service of `apply` or of Compose. The current one is first.
+    ///
+    /// # Errors
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist, or was not created through the cluster
+    /// - [`Incompatible`](crate::ErrorKind::Incompatible) if a node with Docker has version 0.1.4 or older
+    async fn history(&self, name: &str) -> Result<Vec<Revision>> {
+        let _ = name;
+        Err(not_implemented("history"))
+    }
+
+    /// Deploys an earlier revision of a service of `apply` or of Compose. The number of its replicas stays.
+    ///
+    /// The revision becomes the current one, so a second call without [`to`](field@RollbackRequest::to) undoes the first. Turns, cancellation
+    /// and the errors of the operation are those of [`apply_with`](Self::apply_with).
+    ///
+    /// # Errors
+    /// Those of [`history`](Self::history), and:
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if the history lacks the revision
+    /// - [`Conflict`](crate::ErrorKind::Conflict) for a service with data, unless the request [confirms](field@RollbackRequest::confirm_data) that
+    async fn rollback(
+        &self,
+        name: &str,
+        request: &RollbackRequest,
+    ) -> Result<Operation<ApplyEvent, Applied>> {
+        let _ = (name, request);
+        Err(not_implemented("rollback"))
+    }
+
+    /// Returns the end of the log of each replica of a past version, within the [limits](PastVersion::MAX_LOG_LINES).
+    ///
+    /// The node of each replica keeps its log, so the logs of unreachable nodes are missing.
+    ///
+    /// # Errors
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if no node has a log of that version
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) for the same, if a node is unreachable
+    /// - [`Incompatible`](crate::ErrorKind::Incompatible) if a node with Docker has version 0.1.4 or older
+    async fn past_logs(&self, name: &str, version: PastVersion) -> Result<Vec<LogLine>> {
+        let _ = (name, version);
+        Err(not_implemented("past_logs"))
+    }
+
+    /// Runs a command once, with the image, variables, files, mounts and networks of a spec. The result is its exit code.
+    ///
+    /// The service need not exist, so a migration can precede its deploy. The command gets no traffic of the service. It runs to its
+    /// end if the caller drops the operation, and its container is removed then. A second call runs it again.
+    ///
+    /// # Errors
+    /// The operation has the errors of an [`apply`](Self::apply_with) for images, networks and nodes. After
+    /// [`Unavailable`](crate::ErrorKind::Unavailable), the command can still be running. It fails as [`Timeout`](crate::ErrorKind::Timeout)
+    /// if the command was stopped at its [timeout](field@CommandRequest::timeout).
+    async fn run(&self, request: &CommandRequest) -> Result<Operation<LogLine, i32>>;
+
+    /// Same as [`run`](Self::run), with standard input, and with a terminal of this size in columns and rows.
+    ///
+    /// Dropping both channels kills the command. After its timeout, it has the exit code of its stop. If the connection to its node is lost,
+    /// the output ends without an exit code. With a terminal, the end of the input also ends the output.
+    ///
+    /// # Errors
+    /// Those of the operation of [`run`](Self::run), up to the command's start.
+    async fn run_interactive(
+        &self,
+        request: &CommandRequest,
+        terminal: Option<(u16, u16)>,
+    ) -> Result<Exec> {
+        let _ = (request, terminal);
+        Err(not_implemented("run_interactive"))
+    }
+
+    /// Runs a command in a running replica of a service, with standard input. Dropping both channels kills the command.
+    ///
+    /// # Errors
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if the service or the requested replica does not exist
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if no such replica runs on a reachable node
+    /// - [`InvalidInput`](crate::ErrorKind::InvalidInput) if the container lacks the program
+    async fn exec(&self, name: &str, request: &ExecRequest) -> Result<Exec> {
+        let _ = (name, request);
+        Err(not_implemented("exec"))
+    }
+
+    /// Loads one image into the cluster under this name, and returns its id. The names in the archive are ignored.
+    ///
+    /// The archive can have gzip. A name such as `shop.apps.internal/web:1` belongs to the project `shop`: no untrusted service of another
+    /// project can use it, and it is removed with the project's last service. A cancelled call loads nothing, and a second call replaces the image.
+    ///
+    /// # Errors
+    /// [`InvalidInput`](crate::ErrorKind::InvalidInput) for an invalid name, and unless the archive has exactly one complete image.
+    async fn upload_image(&self, name: &str, archive: ImageArchive) -> Result<String> {
+        let _ = (name, archive);
+        Err(not_implemented("upload_image"))
+    }
+
+    /// Stops and removes the replicas and commands of a service. Its volumes stay unless `with_volumes` is set. A second call does nothing.
+    ///
+    /// The containers of an unreachable node are removed when it returns. The removal continues if the call is cancelled.
+    /// If the project has no further service, its network and its [images](Self::upload_image) are removed, too.
+    ///
+    /// # Errors
+    /// [`Conflict`](crate::ErrorKind::Conflict) if the service belongs to Compose, or is moving with its volumes.
+    async fn remove(&self, name: &str, with_volumes: bool) -> Result<ServiceRemoval>;
+
+    /// Returns the named volumes of all nodes, sorted by name.
+    async fn volumes(&self) -> Result<Vec<VolumeStatus>>;
+
+    /// Deletes a volume with its files. A second call does nothing.
+    ///
+    /// # Errors
+    /// - [`Conflict`](crate::ErrorKind::Conflict) if a container uses the volume
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if its node is unreachable
+    async fn remove_volume(&self, name: &str) -> Result<()>;
+}
+
+/// The result of a call that the trait has gained after an implementation was written.
+fn not_implemented(call: &str) -> Error {
+    let message = format!("this implementation of the service API lacks the call {call}");
+    Error::new(ErrorKind::Unsupported, message)
+}

@@ -1,0 +1,8 @@
+//! What a PaaS calls to run services on a cluster, and the results that it gets.
+
+pub mod application;
+pub mod cluster_api;
+pub mod constraint;
+pub mod deployment;
+pub mod relocation;
+pub(crate) mod revision;

@@ -1,0 +1,41 @@
+//! Whether a container gets traffic, at which former addresses, and with which others it shares its public ports.
+
+use super::{Container, ContainerSpec};
+use crate::conventions::{parse_addresses, port_owner};
+use crate::{AppAddr, ContainerName, label};
+
+impl Container {
+    /// Returns the value of [`label::READY`] for its current run.
+    pub(crate) fn run_id(&self) -> Option<String> {
+        serde_json::to_string(self.namespace.as_ref()?).ok()
+    }
+
+    pub(crate) fn is_marked_ready(&self) -> bool {
+        let value = self.spec.labels.get(label::READY);
+        value.is_some_and(|value| self.run_id().as_ref() == Some(value))
+    }
+
+    /// Whether a replacement keeps new connections away from it.
+    pub(crate) fn is_withheld(&self) -> bool {
+        self.name.is_in_replacement() && !(self.name.is_successor() && self.is_marked_ready())
+    }
+
+    pub(crate) fn former_addresses(&self) -> impl Iterator<Item = AppAddr> {
+        let value = self.spec.labels.get(label::FORMER_ADDRESSES);
+        parse_addresses(value.map_or("", String::as_str))
+    }
+}
+
+impl ContainerSpec {
+    /// Returns the name under which a container requests its public ports.
+    pub(crate) fn port_owner(&self, container: &ContainerName) -> String {
+        let service = self.service.as_ref().map(|service| service.name.as_str());
+        port_owner(container.as_str(), service, &self.labels)
+    }
+
+    /// Returns the [unit](crate::ingress::ServiceKey::unit) of a container.
+    pub(crate) fn port_unit(&self) -> Option<String> {
+        let name = port_owner("", None, &self.labels);
+        (self.labels.contains_key(label::PLACEMENT) && !name.is_empty()).then_some(name)
+    }
+}

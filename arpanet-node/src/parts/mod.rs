@@ -1,0 +1,328 @@
+//! Creates a node from its backends: overlay, discovery, runtime, DNS and their subsystems.
+
+mod calls;
+mod deployments;
+mod recent_links;
+pub(crate) mod settings;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arpanet_client::Shutdown;
+use arpanet_core::addr::{CALL_PORT, DOCKER_ENDPOINT_PORT};
+use arpanet_core::cluster::{ClusterBuilder, Subsystem};
+use arpanet_core::{Cluster, DatagramTransport, Discovery, Overlay, Prober, Result, Runtime};
+use arpanet_docker::DockerRuntime;
+use arpanet_endpoint::EndpointConfig;
+use arpanet_gossip::{GossipConfig, GossipDiscovery};
+use arpanet_join::{JoinAdmission, JoinConfig, NodeIdentity};
+use arpanet_process::ProcessRuntime;
+use arpanet_util::dual_stack;
+
+use self::calls::CallServer;
+use self::recent_links::RecentLinks;
+use self::settings::ResolvedSettings;
+use crate::backends::address_families::FamilyTable;
+use crate::backends::cluster_detection::detection_time;
+use crate::backends::consul::{ConsulSetup, ConsulSubsystem};
+use crate::backends::host_network::HostNetworkSubsystem;
+use crate::backends::overlay::{OverlayParts, OverlayStatus};
+use crate::backends::peer_search::PeerSearch;
+use crate::backends::relays::RelaySubsystem;
+use crate::config::settings::OverlayKind;
+use crate::dns::ClusterDns;
+use crate::docker::api::DockerApiSubsystem;
+use crate::docker::certificates::DockerCertificates;
+use crate::docker::endpoint::EndpointSubsystem;
+use crate::docker::network_driver::NetworkDriverSubsystem;
+use crate::docker::observer::ApplicationObserver;
+use crate::docker::tls_port::TlsPort;
+use crate::host::resources::ResourceReporter;
+use crate::process::descriptor_store::DescriptorStore;
+use crate::state::json_files::{MembershipFile, NodeState, load_or_create_identity};
+use crate::state::operator::OperatorState;
+
+/// An engine that takes longer to respond is considered to be starting.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The layers that an embedding program supplies.
+#[derive(Debug, Default)]
+pub(crate) struct CustomLayers {
+    pub(crate) overlay: Option<Arc<dyn Overlay>>,
+    pub(crate) discovery: Option<Arc<dyn Discovery>>,
+    pub(crate) runtime: Option<Arc<dyn Runtime>>,
+    pub(crate) prober: Option<Arc<dyn Prober>>,
+    pub(crate) subsystems: Vec<Arc<dyn Subsystem>>,
+}
+
+impl CustomLayers {
+    pub(crate) const fn has_router(&self) -> bool {
+        self.overlay.is_none()
+    }
+}
+
+/// A node, and the parts of it that the API and its shutdown use.
+#[derive(Debug, Clone)]
+pub(crate) struct NodeParts {
+    pub(crate) cluster: Cluster,
+    pub(crate) descriptors: DescriptorStore,
+    pub(crate) dns: Arc<ClusterDns>,
+    pub(crate) host_network: Arc<HostNetworkSubsystem>,
+    pub(crate) operator_state: Arc<OperatorState>,
+    /// `None` without gossip.
+    pub(crate) peer_search: Option<Arc<PeerSearch>>,
+    pub(crate) overlay: OverlayStatus,
+    pub(crate) consul: Option<Arc<ConsulSubsystem>>,
+    /// `None` without a Docker engine.
+    pub(crate) docker_networks: Option<Arc<NetworkDriverSubsystem>>,
+    /// `None` without a Docker engine.
+    pub(crate) endpoint: Option<Arc<EndpointSubsystem>>,
+    pub(crate) recent_links: RecentLinks,
+    pub(crate) process_runtime: Option<ProcessRuntime>,
+    pub(crate) is_embedded: bool,
+}
+
+impl NodeParts {
+    /// Creates the node without starting it. Hosts that are not members yet have no `state`.
+    ///
+    /// # Errors
+    /// [`Corrupt`](arpanet_core::ErrorKind::Corrupt) for a damaged state file, and the errors of the backends.
+    pub(crate) async fn build(
+        settings: ResolvedSettings,
+        layers: &CustomLayers,
+        descriptors: DescriptorStore,
+        state: Option<&NodeState>,
+    ) -> Result<Self> {
+        let (paths, is_new) = (&settings.paths, settings.is_new);
+        let operator_state = Arc::new(OperatorState::open(paths)?);
+        let identity = load_or_create_identity(paths)?;
+        let is_engine_starting = prepare_engine(&settings).await?;
+        let overlay = OverlayParts::build(&settings.overlay, &descriptors, is_engine_starting)?;
+        let (members, peer_search) = match &layers.discovery {
+            Some(discovery) => (Arc::clone(discovery), None),
+            None => {
+                let (gossip, search) = open_gossip(&settings, &identity, overlay.datagrams)?;
+                (gossip, Some(search))
+            }
+        };
+        let (runtime, process_runtime) = settings.runtime.open(is_new).await?;
+        let mut cluster = cluster_builder(&settings, identity, state, is_engine_starting)
+            .disabled_addresses(operator_state.disabled_addresses())
+            .overlay(overlay.overlay)
+            .discovery(Arc::clone(&members))
+            .runtime(Arc::clone(&runtime));
+        if let Some(prober) = layers.prober.clone().or(overlay.prober) {
+            cluster = cluster.prober(prober);
+        }
+
+        // The other subsystems can wait for members that only a relay reaches.
+        if let Some((search, relay)) = peer_search.as_ref().zip(overlay.status.relay()) {
+            let gossip = Arc::clone(&search.gossip);
+            cluster = cluster.subsystem(Arc::new(RelaySubsystem::new(
+                settings.node.address,
+                gossip,
+                relay,
+            )));
+        }
+        let router = overlay.router;
+        let host_network = Arc::new(HostNetworkSubsystem::new(Arc::clone(&router), is_new));
+        cluster = cluster.subsystem(Arc::clone(&host_network) as _);
+        let mut consul = None;
+        if let Some(setup) = &settings.consul {
+            let subsystem;
+            (cluster, subsystem) = setup
+                .add_to(cluster, members, is_new, is_engine_starting)
+                .await?;
+            consul = Some(subsystem);
+        }
+        let dns = settings.dns.clone();
+        let dns = Arc::new(ClusterDns::new(
+            dns,
+            Arc::clone(&router),
+            runtime,
+            descriptors.clone(),
+        ));
+        if layers.has_router() {
+            cluster = cluster.subsystem(Arc::clone(&dns) as _);
+        }
+        // Hosts without a Docker engine need certificates too, for calls and for their Docker clients.
+        let certificates = Arc::new(DockerCertificates::new(paths, settings.dns.domain()));
+        let call_router = layers.has_router().then(|| Arc::clone(&router));
+        let tls_port = |port| TlsPort::new(port, call_router.clone(), Arc::clone(&certificates));
+        let calls = Arc::new(tls_port(CALL_PORT));
+        cluster = cluster
+            .transport(Arc::clone(&calls) as _)
+            .subsystem(Arc::clone(&certificates) as _)
+            .subsystem(Arc::new(CallServer::new(calls)));
+        let (mut docker_networks, mut endpoint) = (None, None);
+        if let Some(docker) = &settings.docker {
+            let driver = Arc::new(NetworkDriverSubsystem::new(
+                paths,
+                docker.engine.socket.clone(),
+                docker.helper.clone(),
+                Arc::clone(&dns),
+                Arc::clone(&host_network),
+            ));
+            let subsystem = EndpointSubsystem::new(
+                EndpointConfig::new(
+                    &docker.engine.socket,
+                    paths.container_docker_socket(),
+                    paths.state_dir(),
+                ),
+                paths,
+                operator_state.is_docker_hidden.subscribe(),
+                tls_port(DOCKER_ENDPOINT_PORT),
+                Arc::clone(&dns),
+                descriptors.clone(),
+            );
+            let api = DockerApiSubsystem::new(
+                &docker.engine,
+                settings.dns.domain(),
+                router,
+                dns.bridge_address(),
+                certificates,
+                docker.has_plaintext_api,
+            );
+            // An engine that starts its containers through the driver must find the endpoint's socket.
+            cluster = cluster
+                .subsystem(Arc::clone(endpoint.insert(Arc::new(subsystem))) as _)
+                .subsystem(Arc::clone(&driver) as _)
+                .subsystem(Arc::new(api));
+            docker_networks = Some(driver);
+        } else {
+            cluster = cluster.subsystem(Arc::new(ApplicationObserver::default()));
+        }
+        let resources = ResourceReporter::new(paths.state_dir(), settings.runtime.engine());
+        let others = peer_search
+            .iter()
+            .map(|search| Arc::clone(search) as Arc<dyn Subsystem>);
+        let others = others
+            .chain([Arc::new(resources) as _])
+            .chain(layers.subsystems.clone());
+        Ok(Self {
+            cluster: others.fold(cluster, ClusterBuilder::subsystem).build()?,
+            descriptors,
+            dns,
+            host_network,
+            operator_state,
+            peer_search,
+            overlay: overlay.status,
+            consul,
+            docker_networks,
+            endpoint,
+            recent_links: RecentLinks::default(),
+            process_runtime,
+            is_embedded: settings.service_manager.is_none(),
+        })
+    }
+
+    /// Returns the address families of all members. `None` if this node does not track them.
+    pub(crate) async fn family_table(&self) -> Option<FamilyTable> {
+        let families = self.peer_search.as_ref()?.families.as_ref()?;
+        families.table().await.ok()
+    }
+
+    pub(crate) async fn shut_down(&self, shutdown: Shutdown) -> Result<()> {
+        match shutdown {
+            Shutdown::Detach => self.descriptors.keep(),
+            Shutdown::Leave | Shutdown::Reset => self.descriptors.close(),
+        }
+        let result = match shutdown {
+            Shutdown::Detach => self.cluster.stop().await,
+            Shutdown::Leave => self.cluster.leave().await,
+            Shutdown::Reset => self.cluster.decommission().await,
+        };
+        let restored = match (shutdown, &self.docker_networks) {
+            (Shutdown::Leave, Some(networks)) => networks.restore_docker_dns().await,
+            _ => Ok(()),
+        };
+        self.release();
+        result.and(restored)
+    }
+
+    /// Frees what the next node of this host needs, even if the program keeps a clone of the stopped cluster.
+    pub(crate) fn release(&self) {
+        self.descriptors.release();
+        self.overlay.release();
+        if let Some(runtime) = &self.process_runtime {
+            runtime.close();
+        }
+    }
+}
+
+/// Returns whether the engine of a member is still starting. It may need the driver to respond, so the node must not wait for it.
+async fn prepare_engine(settings: &ResolvedSettings) -> Result<bool> {
+    let manager = settings.service_manager;
+    if let Some(engine) = settings.runtime.engine().filter(|_| !settings.is_new) {
+        if manager.is_some_and(|it| it.starts_engine_after_node() && !it.has_started_engine()) {
+            return Ok(true);
+        }
+        let mut engine = engine.clone();
+        engine.labels = None;
+        let engine = DockerRuntime::open(engine)?;
+        let version = tokio::time::timeout(ENGINE_TIMEOUT, engine.version()).await;
+        if !matches!(version, Ok(Ok(_))) {
+            return Ok(true);
+        }
+    }
+    let consul = settings.consul.as_ref();
+    if settings.overlay.needs_container() || consul.is_some_and(ConsulSetup::needs_container) {
+        manager.inspect(|manager| manager.allow_containers());
+    }
+    Ok(false)
+}
+
+fn open_gossip(
+    settings: &ResolvedSettings,
+    identity: &NodeIdentity,
+    datagrams: Arc<dyn DatagramTransport>,
+) -> Result<(Arc<dyn Discovery>, Arc<PeerSearch>)> {
+    let (paths, node) = (&settings.paths, &settings.node);
+    let config = GossipConfig::default()
+        .advertise(node.advertise)
+        .with_fixed_key(node.settings.requires_fixed_key());
+    let gossip = GossipDiscovery::new(config, identity.secret(), Arc::clone(&datagrams))?;
+    let gossip = Arc::new(gossip.with_state_file(paths.gossip_file()));
+    let peer_search = PeerSearch::open(paths, node, Arc::clone(&gossip), datagrams)?;
+    Ok((gossip, Arc::new(peer_search)))
+}
+
+/// Returns a builder with the node's own settings, its admission and its store.
+fn cluster_builder(
+    settings: &ResolvedSettings,
+    identity: NodeIdentity,
+    state: Option<&NodeState>,
+    is_engine_starting: bool,
+) -> ClusterBuilder {
+    let (paths, node) = (&settings.paths, &settings.node);
+    let port = node.settings.port;
+    let listen = match node.settings.overlay {
+        OverlayKind::Wireguard => dual_stack::any_address(port),
+        // Weave has no IPv6.
+        OverlayKind::Weave => ([0, 0, 0, 0], port).into(),
+    };
+    let join = JoinConfig::default()
+        .listen(listen)
+        .udp_port(port)
+        .cluster_detection_time(detection_time(paths));
+    let password_hash = state.and_then(|state| state.verifier.clone());
+    let admission = Arc::new(JoinAdmission::new(join, identity).with_password_hash(password_hash));
+    let store = MembershipFile::new(paths, &node.settings, Arc::clone(&admission), state);
+    let mut cluster = Cluster::builder()
+        .node(node.address)
+        .name(node.name.clone())
+        .version(env!("CARGO_PKG_VERSION"))
+        .domain(settings.dns.domain())
+        .subnet_pool(settings.subnet_pool.clone())
+        .rng_seed(rand::random())
+        .store(Arc::new(store))
+        .admission(admission);
+    if let Some(endpoint) = node.advertise {
+        cluster = cluster.advertise(endpoint);
+    }
+    let manager = settings.service_manager;
+    if is_engine_starting && manager.is_some_and(|manager| manager.starts_engine_after_node()) {
+        cluster = cluster.runtime_timeout(Duration::ZERO);
+    }
+    cluster
+}

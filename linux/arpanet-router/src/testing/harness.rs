@@ -1,12 +1,12 @@
 //! The harness for arpanet-testkit's conformance tests of overlays.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arpanet_core::admission::Membership;
-use arpanet_core::overlay::{NetNamespace, Overlay};
+use arpanet_core::overlay::{Attachment, NetNamespace, Overlay};
 use arpanet_netlink::Namespace;
 use arpanet_testkit_base::conformance::{OverlayHarness, PingResult, PingSource};
 use async_trait::async_trait;
@@ -62,6 +62,31 @@ impl<B: TestBackend> OverlayHarness for TestHarness<B> {
             ProbeResult::Rejected => PingResult::Rejected,
             ProbeResult::Lost => PingResult::TimedOut,
         }
+    }
+
+    fn can_connect(&self) -> bool {
+        true
+    }
+
+    async fn connects(
+        &self,
+        client: (usize, &Attachment),
+        ip: Ipv4Addr,
+        server: (usize, &Attachment),
+    ) -> bool {
+        let [client, server] =
+            [client, server].map(|(_, it)| Namespace::open(path_of(&it.namespace)).unwrap());
+        let connect = move || {
+            let listener = server
+                .run(|| TcpListener::bind("0.0.0.0:0"))
+                .unwrap()
+                .unwrap();
+            let address = (ip, listener.local_addr().unwrap().port()).into();
+            let stream =
+                client.run(|| TcpStream::connect_timeout(&address, Duration::from_secs(2)));
+            stream.unwrap().is_ok()
+        };
+        tokio::task::spawn_blocking(connect).await.unwrap()
     }
 
     fn can_crash(&self) -> bool {

@@ -5,6 +5,7 @@ mod catalog;
 mod keys;
 mod lifecycle;
 mod records;
+mod recovery;
 mod watches;
 
 use std::net::Ipv4Addr;
@@ -87,6 +88,7 @@ const SUITE: &[&[ContractTest<Harness>]] = &[
     records::TESTS,
     admission::TESTS,
     keys::TESTS,
+    recovery::TESTS,
 ];
 
 fn needs_records(harness: &Harness) -> Option<&'static str> {
@@ -233,6 +235,6 @@ impl Instances {
 
 #[test]
 fn every_test_quotes_the_contract() {
-    let source = include_str!("../../../../../arpanet-core/src/discovery.rs");
+    let source = include_str!("../../../../../arpanet-core/src/layers/discovery/mod.rs");
     super::contract_test::assert_quoted(source, SUITE);
 }

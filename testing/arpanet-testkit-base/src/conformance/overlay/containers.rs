@@ -47,7 +47,11 @@ fn needs_missing_attach(harness: &Harness) -> Option<&'static str> {
     is_supported.then_some("the backend supports attaching containers")
 }
 
-async fn check_attached(harness: &Harness, at: usize, expected: &[&Attachment]) -> TestResult {
+pub(super) async fn check_attached(
+    harness: &Harness,
+    at: usize,
+    expected: &[&Attachment],
+) -> TestResult {
     let mut found = harness.overlay(at).attached().await?;
     let mut expected: Vec<_> = expected
         .iter()

@@ -1,9 +1,12 @@
 //! The conformance suite for [`Overlay`].
 
 mod containers;
+mod endpoints;
+mod ingress;
 mod isolation;
 mod lifecycle;
 mod peers;
+mod replacements;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -106,6 +109,24 @@ pub trait OverlayHarness: Send + Sync + 'static {
         None
     }
 
+    /// Whether the harness supports [`connects`](Self::connects).
+    fn can_connect(&self) -> bool {
+        false
+    }
+
+    /// Whether a new TCP connection from the container `client` to `ip` reaches the container `server`. Gives up after 2 s.
+    ///
+    /// Each container comes with its node. The harness chooses the port, and listens on it in the server's namespace.
+    async fn connects(
+        &self,
+        client: (usize, &Attachment),
+        ip: Ipv4Addr,
+        server: (usize, &Attachment),
+    ) -> bool {
+        let _ = (client, ip, server);
+        false
+    }
+
     /// Returns the time limit for results without a specified time.
     fn timeout(&self) -> Duration {
         Duration::from_secs(15)
@@ -132,6 +153,9 @@ const SUITE: &[&[ContractTest<Harness>]] = &[
     peers::TESTS,
     containers::TESTS,
     isolation::TESTS,
+    replacements::TESTS,
+    endpoints::TESTS,
+    ingress::TESTS,
 ];
 
 fn needs_attach(harness: &Harness) -> Option<&'static str> {
@@ -283,6 +307,6 @@ async fn wait_for_ping(
 
 #[test]
 fn every_test_quotes_the_contract() {
-    let source = include_str!("../../../../../arpanet-core/src/overlay.rs");
+    let source = include_str!("../../../../../arpanet-core/src/layers/overlay.rs");
     super::contract_test::assert_quoted(source, SUITE);
 }

@@ -1,10 +1,13 @@
 //! An overlay with one defect.
 
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use arpanet_core::admission::Membership;
+use arpanet_core::ingress::IngressPlan;
 use arpanet_core::overlay::{
-    Announcement, AttachAddr, Attachment, OverlayCapabilities, PeerSpec, PeerStatus,
+    Announcement, AttachAddr, Attachment, NetNamespace, OverlayCapabilities, PeerSpec, PeerStatus,
 };
 use arpanet_core::{
     AppAddr, ContainerName, Error, ErrorKind, NodeAddr, Overlay, Result, SystemSubnet,
@@ -33,6 +36,9 @@ pub(crate) enum OverlayDefect {
     ListsOneAddress,
     KeepsAllowedFlatAddresses,
     IgnoresStop,
+    IgnoresRenaming,
+    KeepsRedirects,
+    KeepsRefusing,
 }
 
 /// Each defect, and the test that must detect it.
@@ -58,6 +64,9 @@ pub(crate) const DEFECTS: &[(OverlayDefect, &str)] = &[
         "allowed_flat_addresses_reach_system_subnets",
     ),
     (IgnoresStop, "calls_fail_after_stop"),
+    (IgnoresRenaming, "a_renamed_container_keeps_its_address"),
+    (KeepsRedirects, "redirects_former_addresses"),
+    (KeepsRefusing, "a_container_can_refuse_connections"),
 ];
 
 #[async_trait]
@@ -132,6 +141,30 @@ impl Overlay for Defective<MemoryOverlay, OverlayDefect> {
             return Err(Error::new(ErrorKind::NotFound, "not attached"));
         }
         self.inner.detach(container, addr).await
+    }
+
+    async fn reattach(&self, earlier: &ContainerName, attachment: &Attachment) -> Result<()> {
+        if self.has(IgnoresRenaming) {
+            return Ok(());
+        }
+        self.inner.reattach(earlier, attachment).await
+    }
+
+    async fn set_redirects(&self, redirects: &BTreeMap<Ipv4Addr, AppAddr>) -> Result<()> {
+        if self.has(KeepsRedirects) && redirects.is_empty() {
+            return Ok(());
+        }
+        self.inner.set_redirects(redirects).await
+    }
+
+    async fn refuse_connections(&self, namespace: &NetNamespace, refuses: bool) -> Result<()> {
+        self.inner
+            .refuse_connections(namespace, refuses || self.has(KeepsRefusing))
+            .await
+    }
+
+    async fn set_ingress(&self, plan: &IngressPlan) -> Result<()> {
+        self.inner.set_ingress(plan).await
     }
 
     async fn attached(&self) -> Result<Vec<(ContainerName, AttachAddr)>> {

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use arpanet_core::admission::Membership;
-use arpanet_core::overlay::{NetNamespace, OverlayCapabilities};
+use arpanet_core::overlay::{Attachment, NetNamespace, OverlayCapabilities};
 use arpanet_core::{ErrorKind, NodeAddr, Overlay};
 use arpanet_testkit_base::conformance::{
     self, OverlayHarness, PingResult, PingSource, SuiteReport,
@@ -15,7 +15,10 @@ use async_trait::async_trait;
 use crate::conformance::defective::{Defective, assert_detected};
 use crate::conformance::defective_overlay::{DEFECTS, OverlayDefect};
 
-const ALL_FEATURES: OverlayCapabilities = OverlayCapabilities::all();
+const ALL_FEATURES: OverlayCapabilities = OverlayCapabilities::all()
+    .without_container_endpoints()
+    .with_published_ports()
+    .with_redirects();
 
 struct SimulatedOverlay {
     world: World,
@@ -76,6 +79,29 @@ impl OverlayHarness for SimulatedOverlay {
         }
     }
 
+    fn can_connect(&self) -> bool {
+        true
+    }
+
+    async fn connects(
+        &self,
+        client: (usize, &Attachment),
+        ip: Ipv4Addr,
+        server: (usize, &Attachment),
+    ) -> bool {
+        let overlay = |node| self.world.overlay(self.node(node));
+        let ip = overlay(client.0)
+            .redirects()
+            .get(&ip)
+            .map_or(ip, |target| target.ip());
+        ip == server.1.addr.ip(self.node(server.0))
+            && !overlay(server.0).refuses_connections(&server.1.namespace)
+            && self
+                .ping(PingSource::Container(client.0, client.1), ip)
+                .await
+                == PingResult::Answered
+    }
+
     fn can_crash(&self) -> bool {
         true
     }
@@ -118,7 +144,12 @@ async fn simulation_passes_the_suite() {
     let report = report(ALL_FEATURES, None).await;
     report.assert_passed();
     let skipped: Vec<&str> = report.skipped().map(|test| test.name()).collect();
-    assert_eq!(skipped, ["missing_attach_returns_unsupported"]);
+    let expected = [
+        "missing_attach_returns_unsupported",
+        "creates_and_deletes_an_endpoint",
+        "rejects_an_endpoint_with_a_used_address",
+    ];
+    assert_eq!(skipped, expected);
     assert!(report.tests().len() > 30);
 }
 

@@ -7,7 +7,7 @@ use arpanet_macros::async_impl;
 use super::token_uses::{TokenUses, rejection};
 use crate::admission::{AdmissionPolicy, Membership, TokenState};
 use crate::cluster::membership::MembershipWriter;
-use crate::cluster::node::Lifecycle;
+
 use crate::cluster::reconcile::Reconciler;
 use crate::cluster::records::record;
 use crate::discovery::MemberState;
@@ -18,7 +18,8 @@ use crate::{Discovery, Error, ErrorKind, NodeAddr, Result};
 /// Admits nodes by the roster. Other members can reject an admission.
 #[derive(Debug)]
 struct RosterAdmissionPolicy {
-    role: Role,
+    /// The role during the startup, before the membership has been opened.
+    initial_role: Role,
     local_node: NodeAddr,
     discovery: Arc<dyn Discovery>,
     membership: MembershipWriter,
@@ -83,7 +84,11 @@ impl RosterAdmissionPolicy {
         joining_node: &RosterEntry,
         replace: bool,
     ) -> Result<Option<Roster>> {
-        if !self.role.admits() {
+        let membership = self.membership.current();
+        if !membership
+            .map_or(self.initial_role, |it| it.local_node.role)
+            .admits()
+        {
             return Err(Error::new(
                 ErrorKind::PermissionDenied,
                 format!("node {} is a client and admits nobody", self.local_node),
@@ -212,14 +217,14 @@ impl AdmissionPolicy for RosterAdmissionPolicy {
     }
 }
 
-/// Starts to admit other nodes, or replaces the keys that they receive. Returns the policy that decides.
+/// Starts to admit other nodes. Returns the policy that decides.
 pub(crate) async fn serve_admission(
     reconciler: &Arc<Reconciler>,
     membership: &Membership,
 ) -> Result<Arc<dyn AdmissionPolicy>> {
     let node = &reconciler.node;
     let policy: Arc<dyn AdmissionPolicy> = Arc::new(RosterAdmissionPolicy {
-        role: membership.local_node.role,
+        initial_role: membership.local_node.role,
         local_node: node.addr,
         discovery: Arc::clone(&node.discovery),
         membership: node.membership.clone(),
@@ -229,16 +234,4 @@ pub(crate) async fn serve_admission(
         .serve(membership, Arc::clone(&policy))
         .await?;
     Ok(policy)
-}
-
-/// Admits further nodes according to the current role and password.
-pub(crate) async fn renew_admission(
-    reconciler: &Arc<Reconciler>,
-    lifecycle: &mut Lifecycle,
-) -> Result<()> {
-    let renewed = serve_admission(reconciler, &*reconciler.node.current_membership()?).await?;
-    if let Lifecycle::Up { policy, .. } = lifecycle {
-        *policy = renewed;
-    }
-    Ok(())
 }

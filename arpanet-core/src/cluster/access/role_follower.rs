@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use tokio::task::AbortHandle;
 
-use super::admission_policy::renew_admission;
 use crate::Result;
 use crate::cluster::node::NodeContext;
-use crate::cluster::reconcile::Reconciler;
+
 use crate::cluster::records::{RoleRecord, record};
 use crate::roster::{RecoveryConfirmation, Role};
 use crate::task::spawn_boxed;
@@ -29,16 +28,15 @@ pub(crate) struct AppliedRole {
 #[derive(Debug)]
 pub(crate) struct RoleFollower {
     node: Arc<NodeContext>,
-    reconciler: Arc<Reconciler>,
+
     /// The lock allows one change of the role at a time.
     pub(crate) applied: tokio::sync::Mutex<AppliedRole>,
 }
 
 impl RoleFollower {
-    pub(crate) fn new(reconciler: &Arc<Reconciler>) -> Self {
+    pub(crate) fn new(node: Arc<NodeContext>) -> Self {
         Self {
-            node: Arc::clone(&reconciler.node),
-            reconciler: Arc::clone(reconciler),
+            node,
             applied: tokio::sync::Mutex::default(),
         }
     }
@@ -99,7 +97,8 @@ impl RoleFollower {
             applied.is_admission_outdated = true;
         }
         if applied.is_admission_outdated {
-            renew_admission(&self.reconciler, &mut *self.node.lifecycle.lock().await).await?;
+            let lifecycle = self.node.lifecycle.lock().await;
+            self.node.renew_admission(&lifecycle).await?;
             applied.is_admission_outdated = false;
         }
         if applied.expected_recovery != recovery {

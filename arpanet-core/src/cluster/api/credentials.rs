@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::admission::{
     CreatedToken, JoinToken, Password, PasswordVerifier, TokenRequest, TokenStatus, TokenVerifier,
 };
-use crate::cluster::access::{TokenUses, renew_admission};
+use crate::cluster::access::TokenUses;
 use crate::cluster::handle::Cluster;
 use crate::cluster::membership::{MAX_TOKENS, TokenRecord, token_key};
 use crate::discovery::WriteResult;
@@ -172,13 +172,13 @@ impl Cluster {
         let node = self.node();
         node.check_is_server("change keys")?;
         let verifier = Some(verifier);
-        let mut lifecycle = node.lifecycle.lock().await;
+        let lifecycle = node.lifecycle.lock().await;
         // `flush` retries a failed write, and returns its error.
         let _ = node.membership.update(
             |membership| membership.password_verifier == verifier,
             |membership| membership.password_verifier.clone_from(&verifier),
         );
-        renew_admission(self.reconciler(), &mut lifecycle).await?;
+        node.renew_admission(&lifecycle).await?;
         node.membership.flush().await
     }
 

@@ -125,7 +125,7 @@ impl ClusterBuilder {
         let rng_seed = self.rng_seed.unwrap_or(addr.index().into());
         let reconciler = Arc::new(Reconciler::new(Arc::clone(&node), self.prober, rng_seed));
         let parts = Arc::new(ClusterParts {
-            role_follower: Arc::new(RoleFollower::new(&reconciler)),
+            role_follower: Arc::new(RoleFollower::new(Arc::clone(&node))),
             reconciler,
             caller: Arc::new(Caller::new(node, self.transport)),
             event_feed: Mutex::default(),

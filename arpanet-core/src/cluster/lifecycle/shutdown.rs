@@ -68,8 +68,9 @@ pub(crate) async fn shut_down(cluster: &Cluster, mode: ShutdownMode) -> Result<(
 
 /// Clears the state of the last cluster.
 pub(super) async fn clear_state(cluster: &Cluster) {
-    cluster.reconciler().clear().await;
+    // The feed would report the empty view as the removal of everything.
     cluster.parts.event_feed.lock().take();
+    cluster.reconciler().clear().await;
     cluster
         .parts
         .applications

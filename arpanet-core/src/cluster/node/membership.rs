@@ -78,6 +78,17 @@ impl NodeContext {
         );
     }
 
+    /// Admits further nodes according to the current role and password.
+    pub(crate) async fn renew_admission(&self, lifecycle: &Lifecycle) -> Result<()> {
+        let membership = self.current_membership()?;
+        match lifecycle {
+            Lifecycle::Up { policy, .. } => {
+                self.admission.serve(&membership, Arc::clone(policy)).await
+            }
+            Lifecycle::Down => Ok(()),
+        }
+    }
+
     /// Admits further nodes with these keys. Returns `false` while the node is not in a cluster.
     pub(crate) async fn serve_keys(
         &self,

@@ -36,7 +36,8 @@ pub(super) fn spawn_ingress_monitor(
 pub(super) async fn publish_ingress_problems(node: &NodeContext) -> Result<()> {
     let mut ports_by_cause = BTreeMap::<_, Vec<_>>::new();
     let mut current = node.overlay.ingress_problems().await?;
-    let (lacks_engine, uptime) = (node.lacks_containers(), node.view().members.uptime());
+    let lacks_engine = node.lacks_containers();
+    let uptime = node.view().members.uptime();
     if node.view().ingress.is_engine_starting(lacks_engine, uptime) {
         current.clear();
     }

@@ -148,9 +148,7 @@ pub enum PortHolder {
 /// # Errors
 /// [`ErrorKind::InvalidInput`] for another value.
 pub fn accepting_addresses(labels: &BTreeMap<String, String>) -> Result<Vec<Ipv4Net>> {
-    let text = labels
-        .get(crate::label::INGRESS)
-        .map_or("true", String::as_str);
+    let text = labels.get(LABEL).map_or("true", String::as_str);
     let parse = |part: &str| {
         let address = part.trim().parse::<Ipv4Addr>().map(|ip| match ip {
             Ipv4Addr::UNSPECIFIED => Ipv4Net::default(),

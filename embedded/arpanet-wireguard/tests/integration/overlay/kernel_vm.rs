@@ -8,6 +8,8 @@ use arpanet_testkit::prerequisites;
 
 /// Allows for a busy machine.
 const VM_TIMEOUT: Duration = Duration::from_secs(600);
+/// For the conformance tests of redirects, refusals and ingress.
+const NETFILTER_MODULES: &str = "vxlan nf_conntrack_netlink nft_chain_nat nft_ct nft_fib_ipv4 nft_masq nft_nat nft_numgen nft_reject_ipv4 nft_socket";
 /// This test, those for a kernel without WireGuard, and slow ones that do not depend on the kernel's tunnel.
 const SKIPPED_TESTS: &[&str] = &[
     "kernel_vm::",
@@ -26,6 +28,7 @@ async fn passes_with_kernel_wireguard_in_a_vm() {
     let tests = std::env::current_exe().unwrap();
     let vm = TestVm::new(kernel)
         .modules(["wireguard", "tun", "veth", "bridge"])
+        .modules(NETFILTER_MODULES.split(' '))
         .program(&tests)
         .env("ARPANET_LIVE", "root,wireguard");
     let mut command = vec![

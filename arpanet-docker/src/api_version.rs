@@ -10,30 +10,26 @@ pub(crate) async fn negotiate(unversioned: &Docker) -> Result<ClientVersion, Fai
     let newest = engine.api_version.as_deref().and_then(parse);
     let newest = newest.ok_or(Failure::APIVersionParseError {})?;
     let oldest = engine.min_api_version.as_deref().and_then(parse);
-    let preferred = (
-        API_DEFAULT_VERSION.major_version,
-        API_DEFAULT_VERSION.minor_version,
-    );
-    let (major_version, minor_version) = preferred.max(oldest.unwrap_or_default()).min(newest);
-    Ok(ClientVersion {
-        major_version,
-        minor_version,
+    let preferred = oldest.filter(|oldest| oldest > API_DEFAULT_VERSION);
+    let preferred = preferred.unwrap_or(*API_DEFAULT_VERSION);
+    Ok(if newest < preferred {
+        newest
+    } else {
+        preferred
     })
 }
 
 /// Returns the version from the header of a ping, if bollard supports it. Of a newer engine, the oldest version is needed, too.
 pub(crate) fn from_ping(newest: &str) -> Option<ClientVersion> {
-    let (major_version, minor_version) = parse(newest)?;
-    let version = ClientVersion {
-        major_version,
-        minor_version,
-    };
-    (version <= *API_DEFAULT_VERSION).then_some(version)
+    parse(newest).filter(|version| version <= API_DEFAULT_VERSION)
 }
 
-fn parse(text: &str) -> Option<(usize, usize)> {
+fn parse(text: &str) -> Option<ClientVersion> {
     let (major, minor) = text.split_once('.')?;
-    Some((major.parse().ok()?, minor.parse().ok()?))
+    Some(ClientVersion {
+        major_version: major.parse().ok()?,
+        minor_version: minor.parse().ok()?,
+    })
 }
 
 /// Adds the version to the path of a request, because bollard drops it. Engines would otherwise respond in their newest format.

@@ -140,7 +140,7 @@ pub(crate) fn has_embedded_dns(inspected: &ContainerInspectResponse) -> bool {
     networks(inspected).any(|(name, _)| !NETWORKS_WITHOUT_DNS.contains(&name.as_str()))
 }
 
-fn networks(
+pub(crate) fn networks(
     inspected: &ContainerInspectResponse,
 ) -> impl Iterator<Item = (&String, &EndpointSettings)> {
     let settings = inspected.network_settings.as_ref();

@@ -2,33 +2,18 @@
 //!
 //! The engine releases such an address when its container stops, and requests it again at the next start.
 
-use std::net::Ipv4Addr;
-
 use arpanet_core::{AppAddr, AppNet, Result};
-use bollard::models::{
-    ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum, EndpointSettings,
-};
+use bollard::models::{ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum};
 
 use crate::client::EngineClient;
-use crate::driver::DRIVER_NAME;
+use crate::driver::{DRIVER_NAME, listed_networks, requested_ip};
+use crate::driver_endpoints::networks;
 use crate::error::if_found;
-
-fn requested_ip(settings: &EndpointSettings) -> Option<Ipv4Addr> {
-    settings
-        .ipam_config
-        .as_ref()?
-        .ipv4_address
-        .as_ref()?
-        .parse()
-        .ok()
-}
 
 /// Whether a listed container is stopped and has a fixed address in a network of any driver.
 pub(crate) fn is_stopped_with_fixed_address(container: &ContainerSummary) -> bool {
-    let settings = container.network_settings.iter();
-    let mut networks = settings.flat_map(|settings| settings.networks.iter().flatten());
     container.state != Some(ContainerSummaryStateEnum::RUNNING)
-        && networks.any(|(_, settings)| requested_ip(settings).is_some())
+        && listed_networks(container).any(|(_, settings)| requested_ip(settings).is_some())
 }
 
 /// Returns the fixed addresses of a container in networks of our driver.
@@ -36,12 +21,8 @@ pub(crate) async fn fixed_addresses(
     client: &EngineClient,
     inspected: &ContainerInspectResponse,
 ) -> Result<Vec<AppAddr>> {
-    let settings = inspected.network_settings.iter();
-    let networks: Vec<_> = settings
-        .flat_map(|settings| settings.networks.iter().flatten())
-        .collect();
     let mut addrs = Vec::new();
-    for (name, settings) in networks {
+    for (name, settings) in networks(inspected) {
         // Until its first start, a container has only the name or id that its creator has used.
         let id = settings.network_id.as_ref().filter(|id| !id.is_empty());
         if let Some(ip) = requested_ip(settings)

@@ -280,13 +280,11 @@ impl EngineRuntime {
         // The exit code of a container with `--rm` is lost unless a request is already waiting for it.
         let code = self.wait_for_exit_code(&id, limit);
         tokio::pin!(code, stopping);
-        let mut received = None;
-        loop {
-            tokio::select! {
+        let received = tokio::select! {
             biased;
-            code = &mut code, if received.is_none() => received = Some(code),
-            stopped = &mut stopping => break stopped?, }
-        }
+            received = &mut code => stopping.await.map(|()| Some(received))?,
+            stopped = &mut stopping => stopped.map(|()| None)?,
+        };
         self.inventory.watched.forget(&id);
         let final_code = async {
             match received {

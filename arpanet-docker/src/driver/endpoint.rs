@@ -108,14 +108,13 @@ impl NetworkDriver {
     }
 
     pub(super) async fn confine_sandbox(&self, sandbox: &str) -> Result<()> {
-        match self.state.get().confinements_in(sandbox) {
-            endpoints if endpoints.is_empty() => Ok(()),
-            endpoints => {
-                self.backend
-                    .confine_sandbox(sandbox.as_ref(), endpoints)
-                    .await
-            }
+        let endpoints = self.state.get().confinements_in(sandbox);
+        if endpoints.is_empty() {
+            return Ok(());
         }
+        self.backend
+            .confine_sandbox(sandbox.as_ref(), endpoints)
+            .await
     }
 
     pub(super) async fn join(&self, request: JoinRequest) -> Result<Value> {

@@ -72,12 +72,31 @@ pub(super) fn is_in_network(key: &str, id: &str, name: &str) -> bool {
     key == name || (key.len() >= SHORT_ID_LENGTH && id.starts_with(key))
 }
 
+/// Returns the address that a container has requested with `--ip`.
+pub(crate) fn requested_ip(settings: &EndpointSettings) -> Option<Ipv4Addr> {
+    settings
+        .ipam_config
+        .as_ref()?
+        .ipv4_address
+        .as_ref()?
+        .parse()
+        .ok()
+}
+
+/// Iterates over the networks of a listed container.
+pub(crate) fn listed_networks(
+    container: &ContainerSummary,
+) -> impl Iterator<Item = (&String, &EndpointSettings)> {
+    let settings = container.network_settings.iter();
+    settings.flat_map(|settings| settings.networks.iter().flatten())
+}
+
 fn sorted(map: Option<HashMap<String, String>>) -> BTreeMap<String, String> {
     map.unwrap_or_default().into_iter().collect()
 }
 
 /// Parses an address, which some engines show with a prefix length.
-fn parse_ip(text: &str) -> Option<Ipv4Addr> {
+pub(super) fn parse_ip(text: &str) -> Option<Ipv4Addr> {
     text.split('/').next()?.parse().ok()
 }
 
@@ -224,13 +243,8 @@ impl EngineNetworks {
     pub(super) async fn start_failed_containers(&self) -> Result<()> {
         let networks = self.list().await?;
         for container in self.0.list_containers().await? {
-            let names = container
-                .network_settings
-                .and_then(|settings| settings.networks)
-                .unwrap_or_default();
-            let uses_driver = networks
-                .iter()
-                .any(|network| names.contains_key(&network.spec.name));
+            let uses_driver = listed_networks(&container)
+                .any(|(name, _)| networks.iter().any(|network| network.spec.name == *name));
             let id = container.id.unwrap_or_default();
             if uses_driver
                 && container.state == Some(ContainerSummaryStateEnum::EXITED)
@@ -289,11 +303,9 @@ impl EngineNetworks {
 
     /// Whether a container is in a network. Unlike the engine, this counts stopped containers, too.
     pub(super) async fn is_in_use(&self, network: &ExistingNetwork) -> Result<bool> {
-        let containers = self.containers().await?.into_iter();
-        let mut endpoints = containers
-            .filter_map(|container| container.network_settings?.networks)
-            .flatten();
-        Ok(endpoints.any(|(key, _)| is_in_network(&key, &network.id, &network.spec.name)))
+        let containers = self.containers().await?;
+        let mut endpoints = containers.iter().flat_map(listed_networks);
+        Ok(endpoints.any(|(key, _)| is_in_network(key, &network.id, &network.spec.name)))
     }
 
     /// Returns the settings with which a container was connected to a network, or `None` if it is not in that network.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::task::spawn_boxed;
+use arpanet_util::process::ProcessStat;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
@@ -114,7 +115,7 @@ impl HostsFile {
         // The process is usually one of the newest.
         let pids = pids.into_iter().rev();
         pids.filter(|pid| namespace_of(*pid) == Some(sandbox))
-            .filter_map(parent)
+            .filter_map(|pid| Some(ProcessStat::read(pid).ok()?.parent))
             // The files of a parent in the container are not trusted.
             .filter(|parent| namespace_of(*parent) == Some(host))
             .find_map(Self::of_shim)
@@ -172,12 +173,6 @@ impl HostsFile {
             true
         })
     }
-}
-
-fn parent(pid: i32) -> Option<i32> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
-    parent.trim().parse().ok()
 }
 
 /// Changes the address of the last entry for a host name, or removes the entry. Returns `None` if there is no such entry.

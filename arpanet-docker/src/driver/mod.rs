@@ -52,6 +52,7 @@ use serde_json::{Value, json};
 
 pub use self::backend::{NetworkBackend, NewNetwork, SubnetRequest};
 pub use self::engine_networks::remove_networks;
+pub(crate) use self::engine_networks::{listed_networks, requested_ip};
 pub use self::engine_repair::EngineRepair;
 pub use self::engine_sync::EngineSync;
 pub use self::gateway_bridge::{GATEWAY_BRIDGE, GATEWAY_BRIDGE_OPTIONS, remove_gateway_bridge};
@@ -144,15 +145,6 @@ impl NetworkDriver {
     pub fn networks(&self) -> Vec<AppNet> {
         let state = self.state.get();
         state.networks.values().map(|network| network.net).collect()
-    }
-
-    /// Whether a network of the engine has this `--aux-address`.
-    fn is_auxiliary_address(&self, ip: std::net::Ipv4Addr) -> bool {
-        let state = self.state.get();
-        state
-            .networks
-            .values()
-            .any(|net| net.reserved.contains(&ip))
     }
 
     /// Returns the endpoints that this driver has created for the engine.

@@ -1,12 +1,9 @@
 //! Handles requests for networks.
 
-use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
-
 use arpanet_core::{AppNet, Error, ErrorKind, Result};
 use serde_json::{Value, json};
 
-use super::engine_networks::ExistingNetwork;
+use super::engine_networks::{ExistingNetwork, parse_ip};
 use super::ipam::parse_net;
 use super::protocol::{ADDRESS_SPACE, CreateNetworkRequest, NetworkRef};
 use super::state::NetworkConfig;
@@ -93,11 +90,11 @@ fn to_network_config(request: &CreateNetworkRequest) -> Result<NetworkConfig> {
         return Err(invalid_request("the overlay does not support IPv6")
             .with_hint("create the network without --ipv6"));
     }
-    let reserved: BTreeSet<Ipv4Addr> = ipam
+    let reserved = ipam
         .aux_addresses
         .iter()
         .flat_map(|addresses| addresses.values())
-        .filter_map(|text| text.split('/').next()?.parse().ok())
+        .filter_map(|text| parse_ip(text))
         .collect();
     Ok(NetworkConfig {
         net: parse_net(&ipam.pool)?,

@@ -12,6 +12,7 @@ use arpanet_core::{AppAddr, AppNet, EndpointId, Result};
 use arpanet_util::file::replace_file_unsynced;
 use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::state_format::{self, UnknownFields};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::error::file_error;
@@ -58,23 +59,21 @@ pub(super) struct EndpointState {
 }
 
 impl DriverState {
+    /// Iterates over the endpoints that have joined a sandbox.
+    fn joined(&self, sandbox: &str) -> impl Iterator<Item = (&EndpointId, &EndpointState)> {
+        let endpoints = self.endpoints.iter();
+        endpoints.filter(move |(_, endpoint)| endpoint.sandbox.as_deref() == Some(sandbox))
+    }
+
     /// Returns all endpoints of a sandbox if one of them confines it, and otherwise none.
     pub(super) fn confinements_in(&self, sandbox: &str) -> Vec<(AppAddr, Confinement)> {
-        let joined = self
-            .endpoints
-            .values()
-            .filter(|endpoint| endpoint.sandbox.as_deref() == Some(sandbox));
-        let is_confined = joined
-            .clone()
-            .any(|endpoint| endpoint.confinement.is_some());
-        let confined = joined.filter(|_| is_confined);
-        confined
-            .map(|endpoint| {
-                (
-                    endpoint.addr,
-                    endpoint.confinement.clone().unwrap_or_default(),
-                )
-            })
+        let joined = || self.joined(sandbox).map(|(_, endpoint)| endpoint);
+        if joined().all(|endpoint| endpoint.confinement.is_none()) {
+            return Vec::new();
+        }
+        let limits = |endpoint: &EndpointState| endpoint.confinement.clone().unwrap_or_default();
+        joined()
+            .map(|endpoint| (endpoint.addr, limits(endpoint)))
             .collect()
     }
 
@@ -84,17 +83,17 @@ impl DriverState {
         endpoints.find_map(|(id, endpoint)| (endpoint.addr.ip() == ip).then_some(id))
     }
 
-    /// Whether an endpoint or a network uses an address.
-    fn is_in_use(&self, ip: Ipv4Addr) -> bool {
-        self.endpoint_at(ip).is_some()
-            || self.networks.values().any(|net| net.reserved.contains(&ip))
+    /// Whether a network has this `--aux-address`.
+    pub(super) fn is_auxiliary(&self, ip: Ipv4Addr) -> bool {
+        self.networks.values().any(|net| net.reserved.contains(&ip))
     }
 
     /// Returns unused addresses that were requested before this time, in seconds since 1970.
     pub(super) fn unused_leases(&self, before: u64) -> Vec<AppAddr> {
+        let is_in_use = |ip| self.endpoint_at(ip).is_some() || self.is_auxiliary(ip);
         self.leases
             .values()
-            .filter(|lease| lease.requested_at <= before && !self.is_in_use(lease.addr.ip()))
+            .filter(|lease| lease.requested_at <= before && !is_in_use(lease.addr.ip()))
             .map(|lease| lease.addr)
             .collect()
     }
@@ -107,7 +106,7 @@ impl DriverState {
                 "{ip} is already the address of endpoint {id} on this host"
             ));
         }
-        if self.networks.values().any(|net| net.reserved.contains(&ip)) {
+        if self.is_auxiliary(ip) {
             return Some(format!("{ip} is reserved by the network's --aux-address"));
         }
         let lease = self.leases.get(&ip)?;
@@ -133,18 +132,13 @@ impl DriverState {
     }
 
     pub(super) fn addresses_in(&self, sandbox: &str) -> Vec<AppAddr> {
-        let joined = self
-            .endpoints
-            .values()
-            .filter(|endpoint| endpoint.sandbox.as_deref() == Some(sandbox));
-        joined.map(|endpoint| endpoint.addr).collect()
+        let joined = self.joined(sandbox);
+        joined.map(|(_, endpoint)| endpoint.addr).collect()
     }
 
     /// Whether another endpoint has already added the overlay routes to a container.
     pub(super) fn has_overlay_routes(&self, sandbox: &str, except: &EndpointId) -> bool {
-        self.endpoints
-            .iter()
-            .any(|(id, endpoint)| id != except && endpoint.sandbox.as_deref() == Some(sandbox))
+        self.joined(sandbox).any(|(id, _)| id != except)
     }
 }
 
@@ -154,17 +148,25 @@ const REPEATED_REQUEST_SECS: u64 = 10;
 /// Opens the state that an earlier process stored in this file. A corrupt file counts as empty: only a power failure damages
 /// it, which ends all endpoints anyway.
 pub(super) fn open(path: PathBuf) -> Result<PersistedValue<DriverState>> {
-    let (state, unknown_fields) = match input::read(&path, MAX_STATE_BYTES) {
-        Ok(bytes) => state_format::decode(&bytes).unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), %error, "the state of the network driver is corrupt");
-            Default::default()
-        }),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
-        Err(error) => return Err(file_error(&path, "read", error)),
-    };
+    let (state, unknown_fields) = read_json(&path, "the state of the network driver is corrupt")?;
     Ok(PersistedValue::new(state, move |state| {
         write_json(&path, state, &unknown_fields)
     }))
+}
+
+/// Reads a value from JSON. Returns the default if the file is missing or damaged, and logs `warning` for a damaged one.
+pub(super) fn read_json<T: Default + Serialize + DeserializeOwned>(
+    path: &Path,
+    warning: &str,
+) -> Result<(T, UnknownFields)> {
+    match input::read(path, MAX_STATE_BYTES) {
+        Ok(bytes) => Ok(state_format::decode(&bytes).unwrap_or_else(|error| {
+            tracing::warn!(path = %path.display(), %error, "{warning}");
+            Default::default()
+        })),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Default::default()),
+        Err(error) => Err(file_error(path, "read", error)),
+    }
 }
 
 /// Writes a value as JSON. Replaces the file atomically.

@@ -17,14 +17,12 @@ pub(super) enum PullStreamEvent {
 }
 
 #[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct PullMessage {
     status: Option<String>,
     id: Option<String>,
-    #[serde(rename = "progressDetail")]
-    detail: Option<ProgressDetail>,
+    progress_detail: Option<ProgressDetail>,
     error: Option<String>,
-    #[serde(rename = "errorDetail")]
     error_detail: Option<ErrorDetail>,
 }
 
@@ -37,7 +35,7 @@ impl PullMessage {
         }
         let phase = parse_phase(self.status.as_deref()?)?;
         let progress = PullProgress::new(self.id.filter(|id| !id.is_empty())?, phase);
-        let detail = self.detail.unwrap_or_default();
+        let detail = self.progress_detail.unwrap_or_default();
         let count = |bytes: Option<i64>| bytes.and_then(|bytes| u64::try_from(bytes).ok());
         let total = count(detail.total).filter(|total| *total > 0);
         // Some engines count transferred bytes, which can exceed the total.

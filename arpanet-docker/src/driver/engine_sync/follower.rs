@@ -165,11 +165,8 @@ impl Follower {
         }
         let differences = shared.memory.lock().differences.clone();
         let differences: Vec<_> = differences.into_values().flatten().collect();
-        shared
-            .cluster
-            .plumbing()
-            .set_engine_differences(&differences)
-            .await?;
+        let plumbing = shared.cluster.plumbing();
+        plumbing.set_engine_differences(&differences).await?;
         let retries = self.retries.values().copied();
         Ok(retries.fold(next_pass.min(self.next_list), Instant::min))
     }
@@ -186,15 +183,12 @@ impl Follower {
         let unknown = listed
             .iter()
             .filter(|network| !before.copies.contains_key(&network.id));
+        let plumbing = shared.cluster.plumbing();
         let added = shared.stored.change(|state| {
             for ExistingNetwork { id, net, spec } in unknown {
-                let link = match shared.cluster.plumbing().network_id(&spec.name, *net) {
-                    Some(network) if !shared.cluster.plumbing().has_network(network) => {
-                        Link::CopyOf(network)
-                    }
-                    Some(_) => Link::Leaving {
-                        moves_running_containers: false,
-                    },
+                let link = match plumbing.network_id(&spec.name, *net) {
+                    Some(network) if !plumbing.has_network(network) => Link::CopyOf(network),
+                    Some(_) => Link::LEAVING_WITHOUT_MOVES,
                     None => Link::New {
                         has_automatic_subnet: false,
                     },
@@ -262,20 +256,14 @@ impl Follower {
             == Link::New {
                 has_automatic_subnet: true,
             };
-        let retained = shared
-            .cluster
-            .plumbing()
+        let plumbing = shared.cluster.plumbing();
+        let retained = plumbing
             .retained_subnet(&spec.name)
             .filter(|_| is_automatic);
         let mut settings = spec.settings.clone();
         settings.gateway = settings.gateway.filter(|_| retained.is_none());
         let subnet = retained.unwrap_or(*net);
-        let link = match shared
-            .cluster
-            .plumbing()
-            .add_network(&spec.name, subnet, settings)
-            .await
-        {
+        let link = match plumbing.add_network(&spec.name, subnet, settings).await {
             Ok(network) if existing.matches(&network) => Link::CopyOf(network.id),
             Ok(network) => Link::LostTo(network.id),
             Err(error) if error.kind() == ErrorKind::InvalidInput => {

@@ -308,14 +308,11 @@ impl EngineSync {
             return Ok(());
         };
         let is_own = shared.memory.lock().removing.as_deref() == Some(id);
-        let wanted = shared.cluster.plumbing().engine_network(&copy.name);
+        let plumbing = shared.cluster.plumbing();
+        let wanted = plumbing.engine_network(&copy.name);
         let is_permanent = wanted.is_some_and(|network| network.settings.permanent);
         // A prune removes only unused networks, and the engine does not know the containers of other hosts.
-        let is_needed = is_permanent
-            || shared
-                .cluster
-                .plumbing()
-                .is_network_used_elsewhere(&copy.name);
+        let is_needed = is_permanent || plumbing.is_network_used_elsewhere(&copy.name);
         let is_kept = is_own || (is_needed && shared.engine.is_pruning().await);
         let removed = shared.stored.change(|state| {
             if let Some(copy) = state.copies.remove(id)
@@ -348,7 +345,7 @@ impl EngineSync {
         if let Some(ip) = ip
             && (shared
                 .driver()
-                .is_some_and(|driver| driver.is_auxiliary_address(ip))
+                .is_some_and(|driver| driver.state.get().is_auxiliary(ip))
                 || (shared.memory.lock().offers.contains_key(&net)
                     && shared.copy_at(net).is_none()))
         {
@@ -362,19 +359,14 @@ impl EngineSync {
         };
         shared.wait_until(is_known).await;
         shared.memory.lock().last_used.insert(net, Instant::now());
+        let plumbing = shared.cluster.plumbing();
         match shared.copy_at(net) {
-            None => shared.cluster.plumbing().reserve(net, ip).await,
+            None => plumbing.reserve(net, ip).await,
             Some(copy) if copy.is_new() => Err(problem(&copy).unwrap_or_else(|| {
                 let message = "the cluster does not have the new network yet";
                 Error::new(ErrorKind::Unavailable, message).with_hint("run the command again")
             })),
-            Some(copy) => {
-                shared
-                    .cluster
-                    .plumbing()
-                    .reserve_in(&copy.name, net, ip)
-                    .await
-            }
+            Some(copy) => plumbing.reserve_in(&copy.name, net, ip).await,
         }
     }
 
@@ -407,7 +399,8 @@ impl Shared {
     }
 
     fn copy_at(&self, net: AppNet) -> Option<NetworkCopy> {
-        Some(self.stored.get().copy_at(net)?.1.clone())
+        let stored = self.stored.get();
+        stored.copies.values().find(|copy| copy.net == net).cloned()
     }
 
     fn is_changing_engine(&self) -> bool {

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::follower::{Follower, difference};
 use super::state::{Link, NetworkCopy};
-use crate::driver::engine_networks::is_in_network;
+use crate::driver::engine_networks::{is_in_network, listed_networks, requested_ip};
 
 /// How long a retained network outlives its last container, so that a client can replace the container.
 const RETENTION_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -33,14 +33,7 @@ fn is_running(container: &ContainerSummary) -> bool {
 
 /// Whether a container refers to the network with this id. Before its first start, it has only a name.
 fn has_started_in(container: &ContainerSummary, id: &str) -> bool {
-    endpoints(container).any(|(_, endpoint)| endpoint.network_id.as_deref() == Some(id))
-}
-
-fn endpoints(container: &ContainerSummary) -> impl Iterator<Item = (&String, &EndpointSettings)> {
-    let settings = container.network_settings.iter();
-    settings
-        .filter_map(|settings| settings.networks.as_ref())
-        .flatten()
+    listed_networks(container).any(|(_, endpoint)| endpoint.network_id.as_deref() == Some(id))
 }
 
 impl Follower {
@@ -69,13 +62,7 @@ impl Follower {
                 .iter()
                 .any(|container| has_started_in(container, id))
         {
-            self.set_link(
-                id,
-                Link::Leaving {
-                    moves_running_containers: false,
-                },
-            )
-            .await?;
+            self.set_link(id, Link::LEAVING_WITHOUT_MOVES).await?;
             return self.remove(id).await.map(|()| None);
         }
         if existing.matches(wanted) {
@@ -139,9 +126,7 @@ impl Follower {
             else {
                 continue;
             };
-            let fixed = endpoint.ipam_config.as_ref();
-            let fixed = fixed.and_then(|config| config.ipv4_address.as_ref()?.parse().ok());
-            if let Some(ip) = fixed.filter(|ip| !wanted.net.contains(*ip)) {
+            if let Some(ip) = requested_ip(&endpoint).filter(|ip| !wanted.net.contains(*ip)) {
                 let container = name_of(container);
                 let hint = format!(
                     "on that node, remove {container}, and after 10 seconds create it with an address of {}",
@@ -191,13 +176,7 @@ impl Follower {
         }
         if matches!(copy.link, Link::CopyOf(network) if self.shared.cluster.plumbing().has_network(network))
         {
-            self.set_link(
-                id,
-                Link::Leaving {
-                    moves_running_containers: false,
-                },
-            )
-            .await?;
+            self.set_link(id, Link::LEAVING_WITHOUT_MOVES).await?;
         }
         tracing::info!(%net, name, "removing the network, because it was removed or pruned on another host");
         self.remove(id).await.map(|()| None)
@@ -231,7 +210,7 @@ impl Follower {
             other.is_some_and(|other| other != id && stored.copies.contains_key(other))
         };
         let containers = self.containers.iter().flatten().filter(|container| {
-            endpoints(container)
+            listed_networks(container)
                 .any(|(key, endpoint)| is_in_network(key, id, name) && !is_in_other(endpoint))
         });
         Ok(containers.cloned().collect())

@@ -1,18 +1,16 @@
 //! The stored state of the synchronization: the meaning of each network of the engine, and unfinished changes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::path::PathBuf;
 
 use arpanet_core::blocking::PersistedValue;
 use arpanet_core::network::{Network, NetworkId};
 use arpanet_core::{AppNet, Result};
 use arpanet_util::file::replace_file_durably;
-use arpanet_util::input::{self, MAX_STATE_BYTES};
-use arpanet_util::state_format;
 use bollard::models::EndpointSettings;
 use serde::{Deserialize, Serialize};
 
+use crate::driver::state::read_json;
 use crate::error::file_error;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -50,6 +48,12 @@ pub(super) enum Link {
     Leaving { moves_running_containers: bool },
 }
 
+impl Link {
+    pub(super) const LEAVING_WITHOUT_MOVES: Self = Self::Leaving {
+        moves_running_containers: false,
+    };
+}
+
 impl NetworkCopy {
     pub(super) fn of(network: &Network) -> Self {
         Self {
@@ -66,11 +70,6 @@ impl NetworkCopy {
 }
 
 impl SyncState {
-    /// Returns the engine's network with a subnet, and its id.
-    pub(super) fn copy_at(&self, net: AppNet) -> Option<(&String, &NetworkCopy)> {
-        self.copies.iter().find(|(_, copy)| copy.net == net)
-    }
-
     /// Iterates over the engine's networks with a name. Docker before version 25 can have several.
     pub(super) fn copies_named(&self, name: &str) -> impl Iterator<Item = (&String, &NetworkCopy)> {
         self.copies
@@ -81,14 +80,7 @@ impl SyncState {
 
 /// Opens the state in this file. A damaged file counts as empty: the networks are then matched by name and subnet.
 pub(super) fn open(path: PathBuf) -> Result<PersistedValue<SyncState>> {
-    let (state, unknown_fields) = match input::read(&path, MAX_STATE_BYTES) {
-        Ok(bytes) => state_format::decode(&bytes).unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), %error, "the list of the engine's networks is damaged");
-            Default::default()
-        }),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
-        Err(error) => return Err(file_error(&path, "read", error)),
-    };
+    let (state, unknown_fields) = read_json(&path, "the list of the engine's networks is damaged")?;
     Ok(PersistedValue::new(state, move |state| {
         let write = || replace_file_durably(&path, &unknown_fields.encode(state)?, 0o600);
         write().map_err(|error| file_error(&path, "written", error))

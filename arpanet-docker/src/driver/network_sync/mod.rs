@@ -14,7 +14,7 @@ use std::time::Duration;
 use arpanet_core::blocking::{PersistedValue, run_blocking};
 use arpanet_core::discovery::{Record, RecordKey};
 use arpanet_core::task::spawn_boxed;
-use arpanet_core::watch::{Change, Watch};
+use arpanet_core::watch::Watch;
 use arpanet_core::{AppNet, Discovery, Error, ErrorKind, NodeAddr, Result};
 use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::state_format;
@@ -222,7 +222,7 @@ async fn run(context: Arc<SyncContext>, mut watch: Watch<(NodeAddr, RecordKey), 
         }
         tokio::select! {
             change = watch.next() => match change {
-                Some(change) => apply_change(&mut records, change),
+                Some(change) => change.apply_to(&mut records),
                 None => return,
             },
             () = context.wake.notified() => interval = MIN_RETRY_INTERVAL,
@@ -230,22 +230,8 @@ async fn run(context: Arc<SyncContext>, mut watch: Watch<(NodeAddr, RecordKey), 
         }
         // Each node publishes each network, so changes arrive in bursts.
         while let Some(Some(change)) = watch.next().now_or_never() {
-            apply_change(&mut records, change);
+            change.apply_to(&mut records);
         }
-    }
-}
-
-fn apply_change(records: &mut NetworkRecords, change: Change<(NodeAddr, RecordKey), Record>) {
-    match change {
-        Change::Snapshot(all) => *records = all,
-        Change::Upsert(key, record) => {
-            records.insert(key, record);
-        }
-        Change::Removed(key) => {
-            records.remove(&key);
-        }
-        // The records remain valid while the catalog is stale.
-        _ => {}
     }
 }
 

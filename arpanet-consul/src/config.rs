@@ -4,11 +4,11 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use arpanet_core::{ErrorKind, Result};
+use arpanet_core::Result;
 use secrecy::{ExposeSecret, SecretString};
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::error::consul_error;
+use crate::error::invalid_input;
 
 /// Consul's maximum for the wait of a blocking query
 /// (<https://developer.hashicorp.com/consul/api-docs/features/blocking>).
@@ -223,7 +223,7 @@ impl ConsulConfig {
     /// # Errors
     /// [`InvalidInput`](arpanet_core::ErrorKind::InvalidInput) names the setting.
     pub fn validate(&self) -> Result<()> {
-        let invalid = |message: &str| Err(consul_error(ErrorKind::InvalidInput, message));
+        let invalid = |message: &str| Err(invalid_input(message));
         if self.kv_consistency == Consistency::Stale {
             return invalid(
                 "kv_consistency can't be stale: reads must return all completed writes",
@@ -251,6 +251,8 @@ pub(crate) const fn ms(setting: u32) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use arpanet_core::ErrorKind;
+
     use super::*;
 
     #[test]

@@ -20,7 +20,7 @@ use crate::catalog_reader::{CatalogReader, MAX_CONCURRENT_QUERIES, ServiceEntrie
 use crate::check::ServiceCheck;
 use crate::client::ConsulClient;
 use crate::config::{ConsulConfig, ms};
-use crate::error::{BACKEND, ResultExt, consul_error};
+use crate::error::{BACKEND, ResultExt, consul_error, invalid_input};
 use crate::instance_watch::InstanceWatch;
 use crate::leadership::LeaderMonitor;
 use crate::members;
@@ -119,9 +119,7 @@ impl ConsulDiscovery {
         const OPERATION: &str = "register";
         let running = self.running(OPERATION)?;
         let local_node = running.membership.local_node.node;
-        let invalid = |message: String| {
-            Err(consul_error(ErrorKind::InvalidInput, message).operation(OPERATION))
-        };
+        let invalid = |message: String| Err(invalid_input(message).operation(OPERATION));
         if instance.node != local_node {
             return invalid(format!(
                 "{} runs on {}, but {local_node} can only register its own instances",

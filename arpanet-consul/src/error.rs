@@ -16,6 +16,10 @@ pub(crate) fn consul_error(kind: ErrorKind, message: impl Into<String>) -> Error
     Error::new(kind, message).backend(BACKEND)
 }
 
+pub(crate) fn invalid_input(message: impl Into<String>) -> Error {
+    consul_error(ErrorKind::InvalidInput, message)
+}
+
 pub(crate) trait ResultExt {
     /// Adds the name of the failed operation to an error.
     fn operation(self, operation: &'static str) -> Self;

@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::blocking_query::{BlockingQuery, WatchQuery, is_stale, watch_with_guard};
 use crate::client::ConsulClient;
-use crate::config::{Consistency, ConsulConfig, ms};
-use crate::error::{BACKEND, ResultExt, consul_error};
+use crate::config::{ConsulConfig, ms};
+use crate::error::{BACKEND, ResultExt, consul_error, invalid_input};
 use crate::leadership::LeaderMonitor;
 use crate::locks::{LOCK_PREFIX, Locks};
 use crate::query::QueryOptions;
@@ -41,7 +41,7 @@ const MAX_TRANSACTION_VALUE_BYTES: usize = 380 * 1024;
 pub struct ConsulKeyValue {
     client: ConsulClient,
     leadership: LeaderMonitor,
-    consistency: Consistency,
+    read_options: QueryOptions,
     wait: Duration,
     locks: Locks,
 }
@@ -61,13 +61,9 @@ impl ConsulKeyValue {
             leadership: LeaderMonitor::new(client.clone()),
             locks: Locks::new(client.clone(), config),
             client,
-            consistency: config.kv_consistency,
+            read_options: QueryOptions::non_blocking(config.kv_consistency),
             wait: ms(config.wait_ms),
         }
-    }
-
-    fn read_options(&self) -> QueryOptions {
-        QueryOptions::non_blocking(self.consistency)
     }
 
     /// Writes an entry. The expected revision 0 means that it must not exist.
@@ -79,7 +75,7 @@ impl ConsulKeyValue {
                 "a value of {} bytes exceeds the limit of 512 KiB",
                 value.len()
             );
-            return Err(consul_error(ErrorKind::InvalidInput, message));
+            return Err(invalid_input(message));
         }
         let flags = rand::random();
         if value.len() > MAX_TRANSACTION_VALUE_BYTES {
@@ -116,7 +112,7 @@ impl ConsulKeyValue {
         if !is_written {
             return Err(conflict(key));
         }
-        let result = self.client.key_value(key, self.read_options()).await?;
+        let result = self.client.key_value(key, self.read_options).await?;
         Ok(Revision(match result.value {
             Some(pair) if pair.value == value => pair.modify_index,
             Some(pair) => (pair.modify_index - 1).max(1),
@@ -137,7 +133,7 @@ fn check_key(key: &Key) -> Result<&str> {
     let text = key.as_str();
     if text.starts_with(LOCK_PREFIX) {
         let message = format!("{key} is not a valid key: {LOCK_PREFIX} is reserved for locks");
-        return Err(consul_error(ErrorKind::InvalidInput, message));
+        return Err(invalid_input(message));
     }
     check_path(text)?;
     Ok(text)
@@ -152,10 +148,9 @@ pub(crate) fn check_path(text: &str) -> Result<()> {
     if is_valid || text.is_empty() {
         return Ok(());
     }
-    Err(consul_error(
-        ErrorKind::InvalidInput,
-        format!("{text:?} is not a valid key: a part of it is empty, . or .."),
-    ))
+    Err(invalid_input(format!(
+        "{text:?} is not a valid key: a part of it is empty, . or .."
+    )))
 }
 
 /// Rejects new keys with a percent-encoded part `..`. Consul 1.22 writes them in a transaction, but cannot read or delete them.
@@ -165,7 +160,7 @@ fn check_readable(key: &str) -> Result<()> {
         return Ok(());
     }
     let message = format!("{key:?} is not a valid key: a part of it is .. in percent-encoding");
-    Err(consul_error(ErrorKind::InvalidInput, message))
+    Err(invalid_input(message))
 }
 
 fn to_entry(pair: KvPair) -> Entry {
@@ -188,7 +183,7 @@ impl KeyValue for ConsulKeyValue {
 
     async fn get(&self, key: &Key) -> Result<Option<Entry>> {
         let path = check_key(key).operation("get")?;
-        let result = self.client.key_value(path, self.read_options()).await;
+        let result = self.client.key_value(path, self.read_options).await;
         Ok(result.operation("get")?.value.map(to_entry))
     }
 
@@ -220,7 +215,7 @@ impl KeyValue for ConsulKeyValue {
 
     async fn list(&self, prefix: &str) -> Result<Vec<Key>> {
         check_path(prefix).operation("list")?;
-        let keys = self.client.keys(prefix, self.read_options()).await;
+        let keys = self.client.keys(prefix, self.read_options).await;
         let mut keys: Vec<Key> = keys
             .operation("list")?
             .into_iter()
@@ -233,12 +228,12 @@ impl KeyValue for ConsulKeyValue {
 
     async fn watch(&self, prefix: &str) -> Result<Watch<Key, Entry>> {
         check_path(prefix).operation("watch")?;
-        let first = self.client.key_values(prefix, self.read_options()).await;
+        let first = self.client.key_values(prefix, self.read_options).await;
         let first = first.operation("watch")?;
         let hub = WatchHub::new();
         hub.replace(to_entries(first.value));
         let (client, prefix) = (self.client.clone(), prefix.to_owned());
-        let query = BlockingQuery::new(self.consistency, first.index, self.wait);
+        let query = BlockingQuery::new(self.read_options.consistency, first.index, self.wait);
         let mut query = WatchQuery::new(query, &self.leadership);
         let cancel = CancellationToken::new();
         let subscriber = watch_with_guard(&hub, &cancel);

@@ -13,8 +13,8 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use crate::blocking_query::BlockingQuery;
 use crate::check::go_duration;
 use crate::client::ConsulClient;
-use crate::config::{Consistency, ConsulConfig, ms};
-use crate::error::{consul_error, invalid_response};
+use crate::config::{ConsulConfig, ms};
+use crate::error::{consul_error, invalid_input, invalid_response};
 use crate::key_value::check_path;
 use crate::query::QueryOptions;
 use crate::transaction::TransactionOutcome::{Committed, RolledBack};
@@ -47,7 +47,7 @@ enum LockAttempt {
 pub(crate) struct Locks {
     client: ConsulClient,
     mutexes: Arc<KeyedMutex>,
-    consistency: Consistency,
+    read_options: QueryOptions,
     lock_delay: Duration,
     sessions_follow_node: bool,
 }
@@ -57,21 +57,17 @@ impl Locks {
         Self {
             client,
             mutexes: Arc::default(),
-            consistency: config.kv_consistency,
+            read_options: QueryOptions::non_blocking(config.kv_consistency),
             lock_delay: ms(config.lock_delay_ms),
             sessions_follow_node: config.sessions_follow_node,
         }
-    }
-
-    fn read_options(&self) -> QueryOptions {
-        QueryOptions::non_blocking(self.consistency)
     }
 
     /// Returns the holder of a lock, if any, and the index of this state.
     async fn read_lock(&self, key: &Key) -> Result<(Option<HeldLock>, u64)> {
         let result = self
             .client
-            .key_value(&lock_key(key)?, self.read_options())
+            .key_value(&lock_key(key)?, self.read_options)
             .await?;
         let lock = result.value.and_then(|pair| to_held(key, &pair));
         Ok((lock, result.index))
@@ -80,7 +76,7 @@ impl Locks {
     /// Waits until the lock has no holder.
     async fn wait_until_free(&self, key: &Key, index: u64) -> Result<()> {
         let path = lock_key(key)?;
-        let mut query = BlockingQuery::new(self.consistency, index, LOCK_QUERY_WAIT);
+        let mut query = BlockingQuery::new(self.read_options.consistency, index, LOCK_QUERY_WAIT);
         let read = |options| self.client.key_value(&path, options);
         let is_held = |pair: KvPair| pair.session.is_some();
         while query.next(read).await?.value.is_some_and(is_held) {}
@@ -89,7 +85,7 @@ impl Locks {
 
     /// Waits until the session has ended, and returns the error that reports it.
     async fn wait_for_session_end(&self, session: &SessionId) -> Result<Error> {
-        let mut query = BlockingQuery::new(self.consistency, 0, LOCK_QUERY_WAIT);
+        let mut query = BlockingQuery::new(self.read_options.consistency, 0, LOCK_QUERY_WAIT);
         let exists = |options| self.client.has_session(&session.0, options);
         while query.next(exists).await?.value {}
         Ok(session_ended(session))
@@ -97,8 +93,7 @@ impl Locks {
 
     pub(crate) async fn open_session(&self, ttl: Duration) -> Result<SessionId> {
         if ttl.is_zero() {
-            let message = "the TTL of a session must be above 0";
-            return Err(consul_error(ErrorKind::InvalidInput, message));
+            return Err(invalid_input("the TTL of a session must be above 0"));
         }
         let mut settings = json!({
             "Name": "arpanet2",
@@ -147,8 +142,7 @@ impl Locks {
             },
             RolledBack(message) if is_lock_held(&message) => {
                 // Report an ended session first: it could not have acquired the lock anyway.
-                let options = self.read_options();
-                let result = self.client.has_session(&session.0, options).await;
+                let result = self.client.has_session(&session.0, self.read_options).await;
                 match result?.value {
                     true => Ok(None),
                     false => Err(session_ended(session)),

@@ -55,10 +55,6 @@ impl Discovery for ManagedConsul {
         self.discovery.start(membership).await
     }
 
-    async fn start_after_overlay(&self, returning: bool) -> Result<()> {
-        self.discovery.start_after_overlay(returning).await
-    }
-
     async fn register(&self, instance: Instance) -> Result<WriteResult> {
         self.discovery.register(instance).await
     }

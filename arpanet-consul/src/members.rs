@@ -43,11 +43,9 @@ pub(crate) fn merge_serf_state(
             .state(state)
             .reachable(is_reachable && state != MemberState::Down);
         // A node that returned with another name in Consul has two entries until the old one is removed.
-        match merged.get(&member.node) {
-            Some(other) if other.state == MemberState::Alive => {}
-            _ => {
-                merged.insert(member.node, member);
-            }
+        let other = merged.get(&member.node);
+        if other.is_none_or(|other| other.state != MemberState::Alive) {
+            merged.insert(member.node, member);
         }
     }
     merged

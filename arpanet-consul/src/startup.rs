@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::backoff::Retries;
 use crate::client::ConsulClient;
 use crate::config::{Consistency, ConsulConfig, ms};
-use crate::error::consul_error;
+use crate::error::{consul_error, invalid_input};
 use crate::query::QueryOptions;
 use crate::registry::ServiceRegistry;
 
@@ -65,7 +65,7 @@ async fn try_start_registry(
             "Consul at {} is in datacenter {} instead of {expected}",
             config.address, agent.datacenter
         );
-        return Err(consul_error(ErrorKind::InvalidInput, message));
+        return Err(invalid_input(message));
     }
     tracing::debug!(
         node = agent.node_name,

@@ -2,36 +2,33 @@
 
 use std::path::Path;
 
-use arpanet_core::{ErrorKind, Result};
+use arpanet_core::Result;
 use arpanet_util::http::tls_builder;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{self, ClientConfig, RootCertStore};
 
 use crate::config::TlsConfig;
-use crate::error::consul_error;
+use crate::error::invalid_input;
 
 /// Reads the certificates and the key.
 pub(crate) fn client_config(config: &TlsConfig) -> Result<ClientConfig> {
     let invalid_pem = |file: &Path, cause: rustls::pki_types::pem::Error| {
-        consul_error(
-            ErrorKind::InvalidInput,
-            format!("{} can't be read as PEM", file.display()),
-        )
-        .with_hint("use a file that starts with -----BEGIN, as written by openssl and consul tls")
-        .with_source(cause)
+        invalid_input(format!("{} can't be read as PEM", file.display()))
+            .with_hint(
+                "use a file that starts with -----BEGIN, as written by openssl and consul tls",
+            )
+            .with_source(cause)
     };
     let certificates = |file: &Path| -> Result<Vec<CertificateDer<'static>>> {
         CertificateDer::pem_file_iter(file)
             .and_then(Iterator::collect)
             .map_err(|cause| invalid_pem(file, cause))
     };
-    let invalid_settings = |cause: rustls::Error| {
-        consul_error(ErrorKind::InvalidInput, "the TLS settings are invalid").with_source(cause)
-    };
+    let invalid_settings =
+        |cause: rustls::Error| invalid_input("the TLS settings are invalid").with_source(cause);
     let Some(ca) = &config.ca else {
-        return Err(consul_error(
-            ErrorKind::InvalidInput,
+        return Err(invalid_input(
             "https requires tls.ca, the authority that signed Consul's certificate",
         ));
     };

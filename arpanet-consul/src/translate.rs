@@ -7,7 +7,7 @@ use arpanet_core::addr::SystemSubnet;
 use arpanet_core::admission::NodeInfo;
 use arpanet_core::discovery::{Health, Instance, Member, MemberState};
 use arpanet_core::roster::Role;
-use arpanet_core::{InstanceId, NodeAddr};
+use arpanet_core::{AppNet, InstanceId, NodeAddr};
 use serde_json::{Value, json};
 
 use crate::check::{ServiceCheck, health_check, health_check_id};
@@ -143,10 +143,8 @@ pub(crate) fn to_instance(entry: &ServiceEntry) -> Option<Instance> {
     } else {
         service.address.parse().ok()?
     };
-    let net = match service.meta.get(META_NET) {
-        Some(net) => Some(net.parse().ok()?),
-        None => None,
-    };
+    let net = service.meta.get(META_NET);
+    let net = net.map(|net| net.parse::<AppNet>()).transpose().ok()?;
     let tags = service.tags.iter().filter_map(|tag| tag.parse().ok());
     // Tags of other clients are never aliases.
     let own_tags = service
@@ -221,11 +219,9 @@ pub(crate) fn by_id(
     }
     let mut instances_by_id: BTreeMap<InstanceId, Instance> = BTreeMap::new();
     for instance in instances {
-        match instances_by_id.get(&instance.id) {
-            Some(other) if rank(other) <= rank(&instance) => {}
-            _ => {
-                instances_by_id.insert(instance.id.clone(), instance);
-            }
+        let other = instances_by_id.get(&instance.id);
+        if other.is_none_or(|other| rank(&instance) < rank(other)) {
+            instances_by_id.insert(instance.id.clone(), instance);
         }
     }
     instances_by_id

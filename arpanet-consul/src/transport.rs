@@ -17,7 +17,7 @@ use tokio_rustls::rustls::pki_types::DnsName;
 use crate::backoff::Retries;
 use crate::config::{Consistency, ConsulConfig, ms};
 use crate::error::{
-    consul_error, invalid_response, no_leader_error, response_error, transport_error,
+    consul_error, invalid_input, invalid_response, no_leader_error, response_error, transport_error,
 };
 use crate::query::{QueryOptions, QueryResult};
 use crate::tls;
@@ -50,10 +50,8 @@ impl HttpTransport {
     pub(crate) fn new(config: &ConsulConfig) -> Result<Self> {
         let mut headers = HeaderMap::new();
         if let Some(token) = &config.token {
-            let mut token = HeaderValue::from_str(token.expose()).map_err(|_| {
-                let message = "the ACL token contains invalid characters";
-                consul_error(ErrorKind::InvalidInput, message)
-            })?;
+            let mut token = HeaderValue::from_str(token.expose())
+                .map_err(|_| invalid_input("the ACL token contains invalid characters"))?;
             token.set_sensitive(true);
             headers.insert("x-consul-token", token);
         }
@@ -263,8 +261,7 @@ fn builder_and_base_url(config: &ConsulConfig) -> Result<(ClientBuilder, String)
             let (host, port) = parse_host_and_port(authority, 8501).ok_or_else(invalid)?;
             let name = config.tls.server_name.as_deref().unwrap_or(&host);
             if name != host && DnsName::try_from(name).is_err() {
-                let message = "tls.server_name must be a DNS name";
-                return Err(consul_error(ErrorKind::InvalidInput, message));
+                return Err(invalid_input("tls.server_name must be a DNS name"));
             }
             let base_url = format!("https://{name}:{port}");
             let builder = builder.tls_backend_preconfigured(tls::client_config(&config.tls)?);
@@ -300,11 +297,8 @@ fn parse_host_and_port(authority: &str, default_port: u16) -> Option<(String, u1
 }
 
 fn invalid_address(address: &str) -> Error {
-    consul_error(
-        ErrorKind::InvalidInput,
-        format!("{address:?} is not a valid Consul address"),
-    )
-    .with_hint("use http://IP:PORT, https://IP:PORT or unix:/PATH")
+    invalid_input(format!("{address:?} is not a valid Consul address"))
+        .with_hint("use http://IP:PORT, https://IP:PORT or unix:/PATH")
 }
 
 #[cfg(test)]

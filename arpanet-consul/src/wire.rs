@@ -116,7 +116,6 @@ pub(crate) struct KvPair {
     pub(crate) key: String,
     #[serde(default, deserialize_with = "base64_bytes")]
     pub(crate) value: Vec<u8>,
-    #[serde(default, deserialize_with = "nullable")]
     pub(crate) session: Option<String>,
     #[serde(default)]
     pub(crate) lock_index: u64,

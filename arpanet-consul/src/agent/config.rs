@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use arpanet_core::admission::Membership;
 use arpanet_core::roster::Role;
-use arpanet_core::{ErrorKind, NodeAddr, Result};
+use arpanet_core::{NodeAddr, Result};
 use serde_json::{Value, json};
 
 use super::access_control::{AgentTls, add_access_control};
-use super::gossip_key::gossip_key;
+use super::gossip_key::derive_gossip_key;
 use crate::config::AclToken;
-use crate::error::consul_error;
+use crate::error::invalid_input;
 
 /// Maximum size of a log file; three files are kept.
 const MAX_LOG_FILE_BYTES: u64 = 10 << 20;
@@ -107,13 +107,12 @@ impl ConsulAgentConfig {
 
     pub(super) fn validate(&self) -> Result<()> {
         if !(1..=10).contains(&self.raft_multiplier) {
-            let message = "raft_multiplier must be from 1 to 10";
-            return Err(consul_error(ErrorKind::InvalidInput, message));
+            return Err(invalid_input("raft_multiplier must be from 1 to 10"));
         }
         let is_valid_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         if self.datacenter.is_empty() || !self.datacenter.chars().all(is_valid_char) {
             let message = format!("{:?} can't be a datacenter", self.datacenter);
-            return Err(consul_error(ErrorKind::InvalidInput, message)
+            return Err(invalid_input(message)
                 .with_hint("use letters, digits, hyphens and underscores, as in dc1"));
         }
         self.tls.as_ref().map_or(Ok(()), AgentTls::validate)
@@ -121,10 +120,6 @@ impl ConsulAgentConfig {
 
     pub(super) fn config_file(&self) -> PathBuf {
         self.directory.join("consul.json")
-    }
-
-    pub(super) fn data_dir(&self) -> PathBuf {
-        data_dir(&self.directory)
     }
 
     pub(super) fn log_dir(&self) -> PathBuf {
@@ -156,12 +151,12 @@ impl ConsulAgentConfig {
     pub(super) fn render(&self, membership: &Membership, bootstraps: bool) -> Result<Value> {
         let node = &membership.local_node;
         let ip = node.node.discovery();
-        let key = gossip_key(membership)?;
+        let key = derive_gossip_key(&membership.cluster, &membership.key)?;
         let mut config = json!({
             "node_name": node.name,
             "datacenter": self.datacenter,
             "domain": self.domain,
-            "data_dir": self.data_dir(),
+            "data_dir": data_dir(&self.directory),
             "server": node.role.admits(),
             "bind_addr": ip,
             "advertise_addr": ip,

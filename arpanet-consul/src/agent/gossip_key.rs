@@ -8,7 +8,7 @@
 //! outlive a restart. A marker file exists while a process may not have the configured key yet. If
 //! [`ConsulAgent::start`] finds this marker, it restarts the process.
 
-use arpanet_core::admission::{ClusterKey, Membership};
+use arpanet_core::admission::ClusterKey;
 use arpanet_core::roster::{ClusterId, Role};
 use arpanet_core::{ErrorKind, Result};
 use base64::Engine as _;
@@ -21,12 +21,7 @@ use super::process::ConsulProcess;
 use super::{ConsulAgent, files, not_running};
 use crate::error::consul_error;
 
-/// Returns the gossip key of a membership, as Consul expects it.
-pub(super) fn gossip_key(membership: &Membership) -> Result<Zeroizing<String>> {
-    derive_gossip_key(&membership.cluster, &membership.key)
-}
-
-/// Derives the gossip key from a cluster key, so that every member can compute it.
+/// Derives the gossip key from a cluster key, so that every member can compute it. Returns it as Consul expects it.
 pub(super) fn derive_gossip_key(
     cluster: &ClusterId,
     cluster_key: &ClusterKey,
@@ -104,7 +99,7 @@ impl ConsulAgent {
         running.membership.key = key.clone();
         self.store_config(&running.membership).await?;
         let role = running.membership.local_node.role;
-        Ok((gossip_key(&running.membership)?, role))
+        Ok((derive_gossip_key(&running.membership.cluster, key)?, role))
     }
 }
 

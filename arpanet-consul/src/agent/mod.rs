@@ -264,7 +264,7 @@ impl ConsulAgent {
         let is_first = membership.local_node.role == Role::Boot
             && config::other_servers(membership).is_empty();
         let marker = self.config.bootstrap_marker();
-        if is_first && !self.config.data_dir().exists() {
+        if is_first && !config::data_dir(&self.config.directory).exists() {
             files::create_private_dir(&self.config.directory)?;
             files::touch(&marker)?;
         }
@@ -329,17 +329,14 @@ impl ConsulAgent {
         }
     }
 
-    fn with_log_tail(&self, error: Error) -> Error {
-        match files::last_log_error(&self.config) {
-            Some(message) => {
-                let error = match is_certificate_error(&message) {
-                    true => error.with_hint(CERTIFICATE_HINT),
-                    false => error,
-                };
-                error.with_source(format!("last log message: {message}"))
-            }
-            None => error,
+    fn with_log_tail(&self, mut error: Error) -> Error {
+        let Some(message) = files::last_log_error(&self.config) else {
+            return error;
+        };
+        if is_certificate_error(&message) {
+            error = error.with_hint(CERTIFICATE_HINT);
         }
+        error.with_source(format!("last log message: {message}"))
     }
 }
 

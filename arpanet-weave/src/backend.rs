@@ -31,7 +31,6 @@ pub type WeaveOverlay = RoutedOverlay<Weave>;
 /// The packet transport of a [`WeaveOverlay`].
 #[derive(Debug)]
 pub struct Weave {
-    config: WeaveConfig,
     launcher: Arc<Launcher>,
     is_engine_starting: bool,
 }
@@ -60,7 +59,7 @@ impl Weave {
     /// # Errors
     /// If the router does not respond.
     pub async fn connections(&self) -> Result<Vec<String>> {
-        let mut connections = self.launcher.client().report().await?.router.connections;
+        let mut connections = self.launcher.client.report().await?.router.connections;
         connections.sort_by(|a, b| a.address.cmp(&b.address));
         Ok(connections.iter().map(ToString::to_string).collect())
     }
@@ -70,10 +69,8 @@ impl Weave {
         host: &Namespace,
         engine: Option<Arc<dyn HostContainerRuntime>>,
     ) -> Result<Self> {
-        config.validate()?;
         Ok(Self {
-            launcher: Arc::new(Launcher::new(&config, host, engine)?),
-            config,
+            launcher: Arc::new(Launcher::new(config, host, engine)?),
             is_engine_starting: false,
         })
     }
@@ -97,18 +94,18 @@ impl PacketTransport for Weave {
     }
 
     fn router_config(&self) -> &RouterConfig {
-        &self.config.router
+        &self.launcher.config.router
     }
 
     fn capabilities(&self) -> OverlayCapabilities {
         let mut capabilities = OverlayCapabilities::all().without_announcements();
-        capabilities.encryption = self.config.encryption;
+        capabilities.encryption = self.launcher.config.encryption;
         capabilities
     }
 
     /// The launcher checks the bridge itself.
     fn host_links(&self) -> Vec<&str> {
-        vec![&self.config.bridge]
+        vec![&self.launcher.config.bridge]
     }
 
     async fn preflight(&self, _: &Namespace, _: bool) -> Result<()> {
@@ -116,7 +113,7 @@ impl PacketTransport for Weave {
     }
 
     async fn mtu(&self, host: &Netlink, membership: &Membership) -> Result<u16> {
-        match self.config.mtu {
+        match self.launcher.config.mtu {
             Some(mtu) => Ok(mtu),
             None => Ok(overlay_mtu(
                 underlay_mtu(host, membership.local_node.advertise).await?,
@@ -136,8 +133,7 @@ impl PacketTransport for Weave {
             false => self.launcher.ensure_running(&context.membership).await?,
         };
         let is_new = weave_router.is_new;
-        let (config, launcher) = (self.config.clone(), Arc::clone(&self.launcher));
-        let result = RunningWeave::start(config, launcher, context, weave_router).await;
+        let result = RunningWeave::start(Arc::clone(&self.launcher), context, weave_router).await;
         if result.is_err()
             && is_new
             && let Err(failure) = self.launcher.remove(&host).await

@@ -34,7 +34,8 @@ pub(crate) async fn attach_namespace(
     let is_complete = matches!((&near, &far), (Some(near), Some(far))
         if near.peer == Some(far.index) && far.peer == Some(near.index) && far.mac == Some(uplink_mac_address(node)));
     if !is_complete {
-        remove(host, inside).await?;
+        host.delete_link(PORT).await?;
+        inside.delete_link(UPLINK).await?;
         host.add_veth(
             &VethEnd::new(PORT, host.namespace()).mtu(mtu.into()),
             &VethEnd::new(UPLINK, inside.namespace())
@@ -76,9 +77,4 @@ pub(crate) async fn disable(host: &Netlink) -> Result<()> {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
-}
-
-async fn remove(host: &Netlink, inside: &Netlink) -> Result<()> {
-    host.delete_link(PORT).await?;
-    inside.delete_link(UPLINK).await
 }

@@ -1,7 +1,6 @@
 //! Settings of the weave overlay.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use arpanet_core::{ErrorKind, Result};
 use arpanet_router::RouterConfig;
@@ -231,14 +230,6 @@ impl WeaveConfig {
             }
         }
         Ok(())
-    }
-
-    pub(crate) fn request_timeout(&self) -> Duration {
-        Duration::from_millis(self.request_timeout_ms.into())
-    }
-
-    pub(crate) fn launch_timeout(&self) -> Duration {
-        Duration::from_millis(self.launch_timeout_ms.into())
     }
 }
 

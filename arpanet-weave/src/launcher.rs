@@ -26,7 +26,7 @@ use crate::firewall::accept_bridged_frames;
 use crate::launch_spec::{CONTAINER_NAME, LaunchSpec, is_local_ip};
 use crate::log;
 use crate::report::WeaveReport;
-use crate::router_record::RouterRecord;
+use crate::router_record::{RouterRecord, remove_file};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout after each signal, SIGTERM and SIGKILL.
@@ -52,9 +52,9 @@ enum RouterProgram<'a> {
 /// Manages the weave router of a host.
 #[derive(Debug)]
 pub(crate) struct Launcher {
-    config: WeaveConfig,
+    pub(crate) config: WeaveConfig,
     host: Namespace,
-    client: WeaveClient,
+    pub(crate) client: WeaveClient,
     engine: Option<Arc<dyn HostContainerRuntime>>,
     /// Serializes operations.
     operations: Mutex<()>,
@@ -62,21 +62,19 @@ pub(crate) struct Launcher {
 
 impl Launcher {
     pub(crate) fn new(
-        config: &WeaveConfig,
+        config: WeaveConfig,
         host: &Namespace,
         engine: Option<Arc<dyn HostContainerRuntime>>,
     ) -> Result<Self> {
+        config.validate()?;
+        let timeout = Duration::from_millis(config.request_timeout_ms.into());
         Ok(Self {
+            client: WeaveClient::new(&config.http_addr, timeout)?,
             engine,
-            config: config.clone(),
+            config,
             host: host.clone(),
-            client: WeaveClient::new(&config.http_addr, config.request_timeout())?,
             operations: Mutex::default(),
         })
-    }
-
-    pub(crate) const fn client(&self) -> &WeaveClient {
-        &self.client
     }
 
     /// Waits until a router is running and ready. Launches one if necessary.
@@ -128,7 +126,8 @@ impl Launcher {
             }
         }
         if let Some(record) = &record {
-            self.stop(record).await?;
+            terminate(record).await?;
+            self.remove_container(record).await?;
         }
         self.launch(&spec, record).await
     }
@@ -188,9 +187,8 @@ impl Launcher {
             result = cleanup::remove_network(host, &self.config.bridge, image).await;
         }
         result = result.and(self.remove_container(record).await);
-        if let Some(socket) = self.config.http_addr.strip_prefix('/') {
-            let socket = Path::new("/").join(socket);
-            result = result.and(crate::router_record::remove_file(&socket));
+        if self.config.http_addr.starts_with('/') {
+            result = result.and(remove_file(Path::new(&self.config.http_addr)));
         }
         // Last, because the next reset retries as long as the record exists.
         result?;
@@ -331,7 +329,7 @@ impl Launcher {
             .create(directory);
         created.map_err(|error| file_error("create", directory, error))?;
         // With this file, weave would ignore new peers and connect to earlier ones.
-        crate::router_record::remove_file(&directory.join(RESTART_SENTINEL))?;
+        remove_file(&directory.join(RESTART_SENTINEL))?;
         let mut record = RouterRecord {
             process: None,
             is_container: matches!(program, RouterProgram::Image(_)),
@@ -365,7 +363,7 @@ impl Launcher {
 
     /// Waits until the router is ready and has the expected name.
     async fn wait_until_ready(&self, spec: &LaunchSpec, record: &RouterRecord) -> Result<()> {
-        let timeout = self.config.launch_timeout();
+        let timeout = Duration::from_millis(self.config.launch_timeout_ms.into());
         let deadline = Instant::now() + timeout;
         let mut last_error = None;
         loop {
@@ -417,23 +415,13 @@ impl Launcher {
             Ok(RouterProgram::Image(engine)) => engine.recent_output(CONTAINER_NAME).await.ok(),
             _ => log::tail(&self.config.directory.join(LOG)).ok(),
         };
-        match log_text {
-            Some(log_text) if !log_text.is_empty() => {
-                error.with_source(backend_error(kind, log_text))
-            }
-            _ => match last_error {
-                Some(last_error) => error.with_source(last_error),
-                None => error.with_hint(
-                    "its log is empty: it may be waiting for a database that another router uses",
-                ),
-            },
+        match (log_text.filter(|text| !text.is_empty()), last_error) {
+            (Some(log_text), _) => error.with_source(backend_error(kind, log_text)),
+            (None, Some(last_error)) => error.with_source(last_error),
+            (None, None) => error.with_hint(
+                "its log is empty: it may be waiting for a database that another router uses",
+            ),
         }
-    }
-
-    /// Stops the router's process and removes its container.
-    async fn stop(&self, record: &RouterRecord) -> Result<()> {
-        terminate(record).await?;
-        self.remove_container(record).await
     }
 
     async fn remove_container(&self, record: &RouterRecord) -> Result<()> {
@@ -446,8 +434,7 @@ impl Launcher {
     /// Limits the size of the router's log. The engine limits the log of a container itself.
     pub(crate) fn truncate_log(&self) -> Result<()> {
         let path = self.config.directory.join(LOG);
-        log::truncate_if_large(&path)
-            .map_err(|error| system_error(format!("can't truncate {}", path.display()), error))
+        log::truncate_if_large(&path).map_err(|error| file_error("truncate", &path, error))
     }
 }
 

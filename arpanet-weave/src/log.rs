@@ -1,8 +1,10 @@
 //! Reads and truncates the router's log, which grows while no agent is running.
 
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
+
+use arpanet_util::input::read_tail;
 
 const MAX_LOG_BYTES: u64 = 1 << 20;
 const TRUNCATED_LOG_BYTES: u64 = 64 << 10;
@@ -11,8 +13,7 @@ const TAIL_BYTES: u64 = 1_000;
 
 /// Returns the last lines of the log, joined by semicolons.
 pub(crate) fn tail(path: &Path) -> io::Result<String> {
-    let bytes = read_end(&mut File::open(path)?, TAIL_BYTES)?;
-    let text = String::from_utf8_lossy(&bytes);
+    let text = read_tail(path, TAIL_BYTES)?;
     Ok(text.lines().map(str::trim).collect::<Vec<_>>().join("; "))
 }
 
@@ -24,21 +25,16 @@ pub(crate) fn truncate_if_large(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    if file.metadata()?.len() <= MAX_LOG_BYTES {
+    let length = file.metadata()?.len();
+    if length <= MAX_LOG_BYTES {
         return Ok(());
     }
-    let recent = read_end(&mut file, TRUNCATED_LOG_BYTES)?;
+    let mut recent = Vec::new();
+    file.seek(SeekFrom::Start(length - TRUNCATED_LOG_BYTES))?;
+    (&file).take(TRUNCATED_LOG_BYTES).read_to_end(&mut recent)?;
     let first_newline = recent.iter().position(|byte| *byte == b'\n');
     file.set_len(0)?;
     file.write_all(&recent[first_newline.map_or(0, |end| end + 1)..])
-}
-
-fn read_end(file: &mut File, max_bytes: u64) -> io::Result<Vec<u8>> {
-    let length = file.metadata()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(max_bytes)))?;
-    let mut bytes = Vec::new();
-    file.take(max_bytes).read_to_end(&mut bytes)?;
-    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -17,7 +17,6 @@ use tokio::time::Instant;
 use crate::PeerName;
 use crate::announcement::RouterAnnouncement;
 use crate::bridge_port::{self, UPLINK};
-use crate::config::WeaveConfig;
 use crate::diagnosis::{ConnectionHistory, diagnose, diff_targets};
 use crate::error::backend_error;
 use crate::launcher::{Launcher, WeaveRouter};
@@ -34,7 +33,6 @@ pub struct RunningWeave {
     weave_router: WeaveRouter,
     router: Router,
     host: Netlink,
-    config: WeaveConfig,
     launcher: Arc<Launcher>,
     /// The overlay's MTU, in bytes.
     mtu: AtomicU16,
@@ -53,7 +51,6 @@ pub(crate) struct WeavePeer {
 impl RunningWeave {
     /// Launches the router namespace, and connects it to a running weave router.
     pub(crate) async fn start(
-        config: WeaveConfig,
         launcher: Arc<Launcher>,
         context: LaunchContext,
         weave_router: WeaveRouter,
@@ -62,7 +59,6 @@ impl RunningWeave {
         let running = Self {
             weave_router,
             router,
-            config,
             launcher,
             peers: PeerMonitor::new(context.host.namespace())?,
             membership: context.membership,
@@ -76,7 +72,7 @@ impl RunningWeave {
 
     /// Adds and removes targets of weave. If this fails, it is repeated later.
     async fn update_targets(&self, new: Option<SocketAddr>, old: Option<SocketAddr>) -> Result<()> {
-        let client = self.launcher.client();
+        let client = &self.launcher.client;
         let old = old.filter(|endpoint| !self.desired_targets().contains(endpoint));
         let removed = client.forget(old.as_slice()).await;
         let result = removed.and(client.connect(new.as_slice()).await);
@@ -89,7 +85,7 @@ impl RunningWeave {
         let namespace = self.router.namespace().netlink()?;
         let mtu = self.mtu.load(Ordering::Relaxed);
         let node = self.membership.local_node.node;
-        let bridge = (!self.has_router_exited()).then_some(&*self.config.bridge);
+        let bridge = (!self.has_router_exited()).then_some(&*self.launcher.config.bridge);
         bridge_port::attach_namespace(&self.host, &namespace, bridge, node, mtu).await?;
         self.router.enable_uplink().await
     }
@@ -133,7 +129,7 @@ impl RunningWeave {
 
     /// Makes weave's targets equal to the desired ones.
     async fn sync_targets(&self) -> Result<()> {
-        let client = self.launcher.client();
+        let client = &self.launcher.client;
         self.needs_sync.store(false, Ordering::Relaxed);
         let router = client.report().await?.router;
         let (new, old) = diff_targets(&router.targets, &self.desired_targets(), router.port);
@@ -161,7 +157,7 @@ impl RunningWeave {
                     last_retry = Instant::now();
                     self.reconnect(node).await?;
                 }
-                Ok(self.launcher.client().report().await?.router)
+                Ok(self.launcher.client.report().await?.router)
             };
             match report.await {
                 Ok(router) => {
@@ -190,7 +186,7 @@ impl RunningTransport for RunningWeave {
     fn announcement(&self) -> Announcement {
         RouterAnnouncement {
             name: self.weave_router.name,
-            port: self.config.port,
+            port: self.launcher.config.port,
         }
         .encode()
     }
@@ -205,7 +201,7 @@ impl RunningTransport for RunningWeave {
 
     async fn connect(&self, spec: PeerSpec) -> Result<()> {
         let announcement =
-            RouterAnnouncement::decode(spec.node, &spec.announcement, self.config.port)?;
+            RouterAnnouncement::decode(spec.node, &spec.announcement, self.launcher.config.port)?;
         if spec.node == self.membership.local_node.node {
             return Ok(());
         }
@@ -242,7 +238,7 @@ impl RunningTransport for RunningWeave {
         // The report is needed only for unreachable peers. Without it, they are reported as connecting.
         let report = match peers.values().all(|(_, ping_status)| ping_status.is_up()) {
             true => None,
-            false => self.launcher.client().report().await.ok(),
+            false => self.launcher.client.report().await.ok(),
         };
         peers
             .into_iter()
@@ -304,6 +300,6 @@ impl RunningTransport for RunningWeave {
             return Ok(());
         }
         let targets: Vec<SocketAddr> = self.desired_targets().into_iter().collect();
-        self.launcher.client().forget(&targets).await
+        self.launcher.client.forget(&targets).await
     }
 }

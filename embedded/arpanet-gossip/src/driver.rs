@@ -1,7 +1,6 @@
 //! Runs a [`GossipEngine`] on a transport and the system's clock, and notifies callers when their operations finish.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -63,23 +62,13 @@ struct DriverInner {
     is_finishing: bool,
 }
 
-impl fmt::Debug for EngineDriver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("EngineDriver").finish_non_exhaustive()
-    }
-}
-
 impl EngineDriver {
-    /// Creates an engine at time zero and runs it on the current Tokio runtime.
-    ///
-    /// # Errors
-    /// Returns the errors of `make`.
+    /// Runs an engine on the current Tokio runtime. The engine must have started at time zero.
     pub(crate) fn spawn(
         transport: Arc<dyn DatagramTransport>,
         event_handler: EventHandler,
-        make: impl FnOnce(Duration) -> Result<GossipEngine>,
-    ) -> Result<Self> {
-        let mut engine = make(Duration::ZERO)?;
+        mut engine: GossipEngine,
+    ) -> Self {
         engine.collect_writes();
         let shared = Arc::new(SharedDriver {
             inner: Mutex::new(DriverInner {
@@ -93,10 +82,10 @@ impl EngineDriver {
             wake: Notify::new(),
         });
         let task = spawn_boxed(run_driver(Arc::clone(&shared), transport));
-        Ok(Self {
+        Self {
             shared,
             task: Mutex::new(Some(task)),
-        })
+        }
     }
 
     /// Calls the engine.

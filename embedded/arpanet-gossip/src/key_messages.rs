@@ -13,22 +13,19 @@
 
 mod sealed_entries;
 
-use std::fmt;
-
 use arpanet_core::admission::{ClusterKey, PasswordVerifier};
 use arpanet_core::roster::{ClusterId, NodePublicKey};
 use bytes::Bytes;
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{ChaCha20Poly1305, KeyInit, Nonce};
 use ed25519_dalek::SigningKey;
-use hkdf::Hkdf;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
-use sha2::Sha256;
 use zeroize::Zeroizing;
 
 pub(crate) use self::sealed_entries::SealedEntries;
+use crate::keyed_hash::derive_key;
 use crate::link::diffie_hellman;
 use crate::record::Signature;
 use crate::seal::MAGIC;
@@ -65,13 +62,12 @@ pub(crate) struct KeyGrant {
     pub(crate) from: u16,
     pub(crate) to: u16,
     pub(crate) precedence: KeyPrecedence,
-    ephemeral_key: [u8; 32],
-    ciphertext: Bytes,
+    sealed: SealedBox,
     signature: Signature,
 }
 
 /// The encrypted part of a grant.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GrantedKey {
     pub(crate) key: ClusterKey,
     /// Only for nodes that admit others.
@@ -80,20 +76,9 @@ pub(crate) struct GrantedKey {
     pub(crate) ack_id: u64,
 }
 
-impl fmt::Debug for GrantedKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GrantedKey")
-            .field("precedence", &self.key.precedence())
-            .finish_non_exhaustive()
-    }
-}
-
 impl KeyMessage {
     pub(crate) fn to_datagram(&self, tag: [u8; 4]) -> Vec<u8> {
-        let mut datagram = vec![MAGIC, KEY_MESSAGE_TYPE];
-        datagram.extend_from_slice(&tag);
-        datagram.extend_from_slice(&encode(self));
-        datagram
+        [&[MAGIC, KEY_MESSAGE_TYPE][..], &tag, &encode(self)].concat()
     }
 
     /// Whether the datagram is a key message of this cluster.
@@ -156,62 +141,30 @@ impl KeyGrant {
         key: &SigningKey,
         rng: &mut StdRng,
     ) -> Option<Self> {
-        let GrantRoute {
-            cluster, from, to, ..
-        } = *route;
-        let precedence = content.key.precedence();
-        let associated_data = Self::associated_data(cluster, from, to, precedence);
+        let (from, to, precedence) = (route.from, route.to, content.key.precedence());
+        let associated_data = Self::associated_data(route.cluster, from, to, precedence);
         let plaintext = Zeroizing::new(encode(content));
-        // The ephemeral key is used for one key exchange and never signs anything.
-        let ephemeral_private = derive_ephemeral_key(key, &associated_data, &plaintext, rng)?;
-        let ephemeral_public = ephemeral_private.verifying_key().to_bytes();
-        let cipher = derive_cipher(
-            &ephemeral_private,
-            route.recipient_public_key.as_bytes(),
-            &ephemeral_public,
-            route.recipient_public_key,
-        )?;
-        let payload = Payload {
-            msg: &plaintext,
-            aad: &associated_data,
-        };
-        // The key encrypts only one message, so a constant nonce is safe.
-        let ciphertext = Bytes::from(cipher.encrypt(&Nonce::default(), payload).ok()?);
-        let signature = Signature::sign(
-            key,
-            &Self::signed_bytes(associated_data, &ephemeral_public, &ciphertext),
-        );
+        let recipient = route.recipient_public_key;
+        let sealed = SealedBox::seal(&plaintext, &associated_data, recipient, key, rng)?;
         Some(Self {
             from,
             to,
             precedence,
-            ephemeral_key: ephemeral_public,
-            ciphertext,
-            signature,
+            signature: Signature::sign(key, &sealed.signed_bytes(&associated_data)),
+            sealed,
         })
     }
 
     pub(crate) fn is_signed_by(&self, cluster: &ClusterId, public_key: &NodePublicKey) -> bool {
         let associated_data = Self::associated_data(cluster, self.from, self.to, self.precedence);
-        let message = Self::signed_bytes(associated_data, &self.ephemeral_key, &self.ciphertext);
+        let message = self.sealed.signed_bytes(&associated_data);
         self.signature.is_valid(public_key, &message)
     }
 
     /// Decrypts a grant with the recipient's key.
     pub(crate) fn open(&self, cluster: &ClusterId, key: &SigningKey) -> Option<GrantedKey> {
-        let own_public_key = NodePublicKey::from_bytes(key.verifying_key().to_bytes());
         let associated_data = Self::associated_data(cluster, self.from, self.to, self.precedence);
-        let payload = Payload {
-            msg: &self.ciphertext,
-            aad: &associated_data,
-        };
-        let cipher = derive_cipher(
-            key,
-            &self.ephemeral_key,
-            &self.ephemeral_key,
-            &own_public_key,
-        )?;
-        let plaintext = Zeroizing::new(cipher.decrypt(&Nonce::default(), payload).ok()?);
+        let plaintext = self.sealed.open(&associated_data, key)?;
         let content: GrantedKey = decode(&plaintext)?;
         (content.key.precedence() == self.precedence).then_some(content)
     }
@@ -230,39 +183,53 @@ impl KeyGrant {
         associated_data.extend_from_slice(&precedence.1.to_be_bytes());
         associated_data
     }
-
-    fn signed_bytes(
-        mut associated_data: Vec<u8>,
-        ephemeral_public: &[u8; 32],
-        ciphertext: &[u8],
-    ) -> Vec<u8> {
-        associated_data.extend_from_slice(ephemeral_public);
-        associated_data.extend_from_slice(ciphertext);
-        associated_data
-    }
 }
 
-/// Derives the ephemeral key from random bytes and the content. Copies of a virtual machine may have the same random
-/// bytes, but never encrypt different content with the same key.
-fn derive_ephemeral_key(
-    own_key: &SigningKey,
-    associated_data: &[u8],
-    plaintext: &[u8],
-    rng: &mut StdRng,
-) -> Option<SigningKey> {
-    let random = Zeroizing::new(rng.random::<[u8; 32]>());
-    let mut secret = Zeroizing::new([0; 32]);
-    Hkdf::<Sha256>::new(Some(random.as_slice()), own_key.as_bytes())
-        .expand_multi_info(
-            &[
-                b"arpanet2 gossip key ephemeral v1",
-                associated_data,
-                plaintext,
-            ],
-            secret.as_mut_slice(),
-        )
-        .ok()?;
-    Some(SigningKey::from_bytes(&secret))
+/// Data that is encrypted for one public key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct SealedBox {
+    ephemeral_key: [u8; 32],
+    ciphertext: Bytes,
+}
+
+impl SealedBox {
+    /// Encrypts `msg` with the associated data `aad`. Returns `None` if the recipient's public key is invalid.
+    fn seal(
+        msg: &[u8],
+        aad: &[u8],
+        recipient: &NodePublicKey,
+        own_key: &SigningKey,
+        rng: &mut StdRng,
+    ) -> Option<Self> {
+        // The ephemeral key depends on random bytes and on the content. Copies of a virtual machine may have the same
+        // random bytes, but never encrypt different content with the same key.
+        let random = Zeroizing::new(rng.random::<[u8; 32]>());
+        let info: [&[u8]; 3] = [b"arpanet2 gossip key ephemeral v1", aad, msg];
+        let secret = derive_key(random.as_slice(), own_key.as_bytes(), &info);
+        // The ephemeral key is used for one key exchange and never signs anything.
+        let private = SigningKey::from_bytes(&secret);
+        let ephemeral_key = private.verifying_key().to_bytes();
+        let cipher = derive_cipher(&private, recipient.as_bytes(), &ephemeral_key, recipient)?;
+        // The key encrypts only one message, so a constant nonce is safe.
+        let ciphertext = cipher.encrypt(&Nonce::default(), Payload { msg, aad });
+        Some(Self {
+            ephemeral_key,
+            ciphertext: ciphertext.ok()?.into(),
+        })
+    }
+
+    /// Decrypts the data with the recipient's key.
+    fn open(&self, aad: &[u8], key: &SigningKey) -> Option<Zeroizing<Vec<u8>>> {
+        let recipient = NodePublicKey::from_bytes(key.verifying_key().to_bytes());
+        let cipher = derive_cipher(key, &self.ephemeral_key, &self.ephemeral_key, &recipient)?;
+        let msg = &self.ciphertext;
+        let plaintext = cipher.decrypt(&Nonce::default(), Payload { msg, aad });
+        plaintext.ok().map(Zeroizing::new)
+    }
+
+    fn signed_bytes(&self, aad: &[u8]) -> Vec<u8> {
+        [aad, &self.ephemeral_key[..], &self.ciphertext[..]].concat()
+    }
 }
 
 /// Derives the cipher from one side's private key and the other side's public key.
@@ -273,12 +240,9 @@ fn derive_cipher(
     recipient: &NodePublicKey,
 ) -> Option<ChaCha20Poly1305> {
     let secret = diffie_hellman(own_key, other_key)?;
-    let mut salt = ephemeral_public.to_vec();
-    salt.extend_from_slice(recipient.as_bytes());
-    let mut key = Zeroizing::new([0; 32]);
-    Hkdf::<Sha256>::new(Some(&salt), secret.as_slice())
-        .expand(b"arpanet2 gossip key handover v1", key.as_mut_slice())
-        .ok()?;
+    let salt = [*ephemeral_public, *recipient.as_bytes()].concat();
+    let purpose: &[u8] = b"arpanet2 gossip key handover v1";
+    let key = derive_key(&salt, secret.as_slice(), &[purpose]);
     Some(ChaCha20Poly1305::new(key.as_slice().into()))
 }
 
@@ -327,7 +291,7 @@ mod tests {
     fn repeated_random_numbers_do_not_repeat_the_ephemeral_key() {
         let ephemeral_public = |content: &GrantedKey| {
             let grant = sign_grant((1, 2), 1, &public_key(2), content);
-            grant.unwrap().ephemeral_key
+            grant.unwrap().sealed.ephemeral_key
         };
         let mut other = granted_key();
         other.ack_id = 8;
@@ -395,7 +359,7 @@ mod tests {
             assert!(grant.is_none() || weak.is_ok_and(|key| !key.is_weak()));
         }
         let mut grant = key_grant();
-        grant.ephemeral_key = weak;
+        grant.sealed.ephemeral_key = weak;
         assert_eq!(grant.open(&CLUSTER, &signing_key(2)), None);
     }
 }

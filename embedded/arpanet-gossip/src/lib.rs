@@ -8,6 +8,7 @@ mod driver;
 pub mod engine;
 mod fragment;
 mod key_messages;
+mod keyed_hash;
 mod link;
 mod link_table;
 mod record;

@@ -9,10 +9,11 @@ use std::fmt;
 use arpanet_core::NodeAddr;
 use arpanet_core::roster::{ClusterId, NodePublicKey, RosterEntry};
 use ed25519_dalek::{SigningKey, VerifyingKey};
-use hkdf::Hkdf;
 use hkdf::hmac::{Hmac, Mac};
 use sha2::Sha256;
 use zeroize::Zeroizing;
+
+use crate::keyed_hash::{derive_key, new_hmac};
 
 /// HMAC-SHA256, truncated to 64 bits.
 pub(crate) const MAC_LENGTH: usize = 8;
@@ -71,45 +72,34 @@ impl LinkKey {
         to: &NodeId,
         token: &LinkToken,
     ) -> Self {
-        let mut key = Zeroizing::new([0; 32]);
-        let expanded = Hkdf::<Sha256>::new(Some(cluster.as_bytes()), shared).expand_multi_info(
-            &[
-                b"arpanet2 gossip link v1",
-                &from.node.index().to_be_bytes(),
-                from.public_key.as_bytes(),
-                &to.node.index().to_be_bytes(),
-                to.public_key.as_bytes(),
-                token,
-            ],
-            key.as_mut_slice(),
-        );
-        debug_assert!(
-            expanded.is_ok(),
-            "32 bytes are a valid length for HKDF-SHA256"
-        );
-        Self(key)
+        let info: [&[u8]; 6] = [
+            b"arpanet2 gossip link v1",
+            &from.node.index().to_be_bytes(),
+            from.public_key.as_bytes(),
+            &to.node.index().to_be_bytes(),
+            to.public_key.as_bytes(),
+            token,
+        ];
+        Self(derive_key(cluster.as_bytes(), shared, &info))
     }
 
     pub(crate) fn compute_mac(&self, counter: u64, content: &[u8]) -> [u8; MAC_LENGTH] {
         let mut mac = [0; MAC_LENGTH];
-        if let Some(hmac) = self.hmac(counter, content) {
-            mac.copy_from_slice(&hmac.finalize().into_bytes()[..MAC_LENGTH]);
-        }
+        mac.copy_from_slice(&self.hmac(counter, content).finalize().into_bytes()[..MAC_LENGTH]);
         mac
     }
 
     /// Verifies a MAC in constant time.
     pub(crate) fn verify_mac(&self, counter: u64, content: &[u8], mac: &[u8; MAC_LENGTH]) -> bool {
-        self.hmac(counter, content)
-            .is_some_and(|hmac| hmac.verify_truncated_left(mac).is_ok())
+        let expected = self.hmac(counter, content);
+        expected.verify_truncated_left(mac).is_ok()
     }
 
-    /// Always returns `Some`, because HMAC accepts keys of any length.
-    fn hmac(&self, counter: u64, content: &[u8]) -> Option<Hmac<Sha256>> {
-        let mut mac = <Hmac<Sha256> as Mac>::new_from_slice(self.0.as_slice()).ok()?;
+    fn hmac(&self, counter: u64, content: &[u8]) -> Hmac<Sha256> {
+        let mut mac = new_hmac(&self.0);
         mac.update(&counter.to_be_bytes());
         mac.update(content);
-        Some(mac)
+        mac
     }
 }
 

@@ -23,10 +23,9 @@ use arpanet_core::NodeAddr;
 use arpanet_core::admission::Secret;
 use arpanet_core::roster::{ClusterId, NodePublicKey};
 use ed25519_dalek::SigningKey;
-use hkdf::Hkdf;
-use sha2::Sha256;
 use zeroize::Zeroizing;
 
+use crate::keyed_hash::derive_key;
 use crate::link::{LinkKey, LinkToken, MAC_LENGTH, NodeId, diffie_hellman};
 use crate::replay::ReplayWindow;
 
@@ -202,12 +201,8 @@ impl LinkTable {
     /// Derives the key for the frames between this node and a relay. Both get the same one.
     pub(crate) fn relay_key(&mut self, peer_id: &NodeId) -> Option<Secret<32>> {
         let (_, shared_secret) = self.get_or_insert(peer_id)?;
-        let mut key = Zeroizing::new([0; 32]);
-        let derivation =
-            Hkdf::<Sha256>::new(Some(self.cluster.as_bytes()), shared_secret.as_slice());
-        derivation
-            .expand(b"arpanet2 relay v1", key.as_mut_slice())
-            .ok()?;
+        let salt = self.cluster.as_bytes();
+        let key = derive_key(salt, shared_secret.as_slice(), &[b"arpanet2 relay v1"]);
         Some(Secret::from_bytes(*key))
     }
 
@@ -349,7 +344,7 @@ impl LinkTable {
             return ReplayCheck::UnknownLink;
         };
         let pending = peer.pending_tokens.swap_remove(answered);
-        let mut window = ReplayWindow::new();
+        let mut window = ReplayWindow::default();
         window.accept(header.counter);
         let key = pending.key;
         let previous = peer.inbound.replace(InboundLink {
@@ -481,7 +476,7 @@ impl LinkTable {
         let mut peer = PeerLinks::new(public_key);
         peer.inbound = Some(InboundLink {
             key: key(&other, &self.local_id),
-            replay_window: ReplayWindow::new(),
+            replay_window: ReplayWindow::default(),
         });
         peer.outbound = Some(OutboundLink {
             token: [0; 16],

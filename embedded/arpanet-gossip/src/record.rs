@@ -23,26 +23,15 @@ pub const MAX_RECORDS_PER_NODE: usize = 4_096;
 pub(crate) struct Signature([u8; 32], [u8; 32]);
 
 impl Signature {
-    fn to_bytes(self) -> [u8; 64] {
-        let mut bytes = [0; 64];
-        bytes[..32].copy_from_slice(&self.0);
-        bytes[32..].copy_from_slice(&self.1);
-        bytes
-    }
-
     pub(crate) fn sign(key: &SigningKey, message: &[u8]) -> Self {
         let signature = key.sign(message);
         Self(*signature.r_bytes(), *signature.s_bytes())
     }
 
     pub(crate) fn is_valid(self, public_key: &NodePublicKey, message: &[u8]) -> bool {
-        VerifyingKey::from_bytes(public_key.as_bytes()).is_ok_and(|key| {
-            key.verify(
-                message,
-                &ed25519_dalek::Signature::from_bytes(&self.to_bytes()),
-            )
-            .is_ok()
-        })
+        let signature = ed25519_dalek::Signature::from_components(self.0, self.1);
+        VerifyingKey::from_bytes(public_key.as_bytes())
+            .is_ok_and(|key| key.verify(message, &signature).is_ok())
     }
 }
 

@@ -3,20 +3,13 @@
 const WINDOW_SIZE: u64 = 1_024;
 
 /// Remembers the highest counter and which of the 1,023 before it were received.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct ReplayWindow {
     highest: u64,
     seen: [u64; (WINDOW_SIZE / 64) as usize],
 }
 
 impl ReplayWindow {
-    pub(crate) const fn new() -> Self {
-        Self {
-            highest: 0,
-            seen: [0; (WINDOW_SIZE / 64) as usize],
-        }
-    }
-
     /// Whether this counter is new. A second call with the same counter returns `false`. Counters start at 1.
     pub(crate) fn accept(&mut self, number: u64) -> bool {
         if number == 0 || self.highest.saturating_sub(number) >= WINDOW_SIZE {
@@ -54,7 +47,7 @@ mod tests {
     proptest! {
         #[test]
         fn accepts_each_counter_once(numbers in prop::collection::vec(1..3_000u64, 1..200)) {
-            let mut window = ReplayWindow::new();
+            let mut window = ReplayWindow::default();
             let mut seen = std::collections::BTreeSet::new();
             for number in numbers {
                 let newest = seen.last().copied().unwrap_or(0);
@@ -66,7 +59,7 @@ mod tests {
 
     #[test]
     fn accepts_the_highest_counters() {
-        let mut window = ReplayWindow::new();
+        let mut window = ReplayWindow::default();
         assert!(window.accept(u64::MAX));
         assert!(!window.accept(u64::MAX));
         assert!(window.accept(u64::MAX - 1));

@@ -157,27 +157,28 @@ impl SignedRoster {
 
     /// Creates a roster without signatures that many simulated nodes share.
     #[cfg(feature = "simulation")]
-    pub(crate) const fn preset(
+    pub(crate) fn preset(
         cluster: ClusterId,
         local_node: NodeAddr,
         roster: Arc<Roster>,
         (hash, removal_count): (u64, u64),
     ) -> Self {
         Self {
-            cluster,
-            local_node,
             roster,
-            signed_entries: BTreeMap::new(),
-            pending_entries: Vec::new(),
-            expected_recovery: None,
-            reports: BTreeMap::new(),
             hash,
             removal_count,
+            ..Self::new(cluster, local_node, Roster::new(), Vec::new())
         }
     }
 
     pub(crate) fn roster(&self) -> &Roster {
         &self.roster
+    }
+
+    /// Whether a member with this address admits others.
+    pub(crate) fn admits(&self, node: NodeAddr) -> bool {
+        let holder = self.roster.holder(node);
+        holder.is_some_and(|holder| holder.role.admits())
     }
 
     /// Whether the roster has this entry, apart from its endpoint.
@@ -406,8 +407,7 @@ impl SignedRoster {
         let has_valid_signature = self
             .signed_entries
             .get(&signed.entry.node)
-            .and_then(|signed_entry| self.roster.holder(signed_entry.signer))
-            .is_some_and(|signer| signer.role.admits());
+            .is_some_and(|stored| self.admits(stored.signer));
         match Arc::make_mut(&mut self.roster).merge(signed.entry.clone()) {
             MergeResult::Applied => {
                 self.signed_entries

@@ -13,6 +13,7 @@ use arpanet_core::{DatagramTransport, Error, ErrorKind, NodeAddr, Result, Roster
 use rand::TryRng;
 use rand::rngs::SysRng;
 use tokio::sync::{Mutex, Notify, watch};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::GossipConfig;
@@ -44,11 +45,9 @@ struct RunState {
 #[derive(Debug, Default)]
 struct WriterSignals {
     state_changed: Notify,
-    stop_requested: Notify,
-    is_stopping: AtomicBool,
+    stop: CancellationToken,
 }
 
-#[derive(Debug)]
 pub(crate) struct RunningGossip {
     pub(crate) node: NodeAddr,
     public_key: NodePublicKey,
@@ -96,9 +95,8 @@ impl RunningGossip {
             run_state.clone(),
             Arc::clone(&writer_signals),
         );
-        let driver = Arc::new(EngineDriver::spawn(transport, handler, |now| {
-            GossipEngine::new(config, membership, key, &state, now, seed)
-        })?);
+        let engine = GossipEngine::new(config, membership, key, &state, Duration::ZERO, seed)?;
+        let driver = Arc::new(EngineDriver::spawn(transport, handler, engine));
         let writer = file.map(|file| {
             let task = write_state(
                 file,
@@ -231,10 +229,7 @@ impl RunningGossip {
 
     /// Writes the latest state, and gives up if the disk is too slow.
     async fn stop_state_writer(&self) {
-        self.writer_signals
-            .is_stopping
-            .store(true, Ordering::Release);
-        self.writer_signals.stop_requested.notify_one();
+        self.writer_signals.stop.cancel();
         let mut writer = self.state_writer.lock().await;
         if let Some(writer) = writer.as_mut() {
             // The task logs its errors.
@@ -320,7 +315,7 @@ async fn write_state(
 ) {
     let mut written = None;
     loop {
-        let is_stopping = writer_signals.is_stopping.load(Ordering::Acquire);
+        let is_stopping = writer_signals.stop.is_cancelled();
         let Ok(state) = driver.call(|engine, _| engine.state()) else {
             return;
         };
@@ -342,11 +337,11 @@ async fn write_state(
         }
         tokio::select! {
             () = writer_signals.state_changed.notified() => {}
-            () = writer_signals.stop_requested.notified() => continue,
+            () = writer_signals.stop.cancelled() => continue,
             () = tokio::time::sleep(WRITE_RETRY_INTERVAL), if failed => {}
         }
         tokio::select! {
-            () = writer_signals.stop_requested.notified() => {}
+            () = writer_signals.stop.cancelled() => {}
             () = tokio::time::sleep(WRITE_INTERVAL) => {}
         }
     }

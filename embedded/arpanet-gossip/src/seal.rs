@@ -22,13 +22,13 @@ use arpanet_core::admission::ClusterKey;
 use arpanet_core::roster::ClusterId;
 use chacha20poly1305::aead::AeadInPlace;
 use chacha20poly1305::{KeyInit, Tag, XChaCha20Poly1305, XNonce};
-use hkdf::Hkdf;
-use hkdf::hmac::{Hmac, Mac};
+use hkdf::hmac::Mac;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
+use crate::keyed_hash::{derive_key, new_hmac};
 use crate::link::NodeId;
 
 /// The first byte of every gossip datagram. WireGuard uses 1 to 4, so both can share a port.
@@ -225,16 +225,7 @@ impl Sealer {
 
 impl DerivedKeys {
     fn derive(cluster: &ClusterId, key: &ClusterKey) -> Self {
-        let hkdf = Hkdf::<Sha256>::new(Some(cluster.as_bytes()), key.key.expose());
-        let derive = |purpose: &[u8]| {
-            let mut derived = Zeroizing::new([0; 32]);
-            let expanded = hkdf.expand(purpose, derived.as_mut_slice());
-            debug_assert!(
-                expanded.is_ok(),
-                "32 bytes are a valid length for HKDF-SHA256"
-            );
-            derived
-        };
+        let derive = |purpose: &[u8]| derive_key(cluster.as_bytes(), key.key.expose(), &[purpose]);
         Self {
             cipher: XChaCha20Poly1305::new(derive(b"arpanet2 gossip v1").as_slice().into()),
             nonce_key: derive(b"arpanet2 gossip nonce v1"),
@@ -250,14 +241,12 @@ impl DerivedKeys {
         receiver: &NodeId,
         plaintext: &[u8],
     ) -> [u8; NONCE_LENGTH] {
+        let mut mac = new_hmac(&self.nonce_key);
+        mac.update(random);
+        mac.update(&associated_data(prefix, receiver));
+        mac.update(plaintext);
         let mut nonce = [0; NONCE_LENGTH];
-        // HMAC accepts keys of any length.
-        if let Ok(mut mac) = <Hmac<Sha256> as Mac>::new_from_slice(self.nonce_key.as_slice()) {
-            mac.update(random);
-            mac.update(&associated_data(prefix, receiver));
-            mac.update(plaintext);
-            nonce.copy_from_slice(&mac.finalize().into_bytes()[..NONCE_LENGTH]);
-        }
+        nonce.copy_from_slice(&mac.finalize().into_bytes()[..NONCE_LENGTH]);
         nonce
     }
 }

@@ -146,11 +146,6 @@ impl RecordStore {
             .unwrap_or_default()
     }
 
-    #[cfg(test)]
-    pub(crate) fn watermark(&self, owner: NodeAddr) -> u64 {
-        self.owners.get(&owner).map_or(0, |owner| owner.watermark)
-    }
-
     /// Returns the newest known version of an owner. Versions before it may be missing.
     pub(crate) fn newest_version(&self, owner: NodeAddr) -> u64 {
         self.owners

@@ -355,3 +355,9 @@ fn step() -> impl Strategy<Value = StoreStep> {
             .prop_map(|(from, to, lost)| StoreStep::Sync { from, to, lost }),
     ]
 }
+
+impl RecordStore {
+    fn watermark(&self, owner: NodeAddr) -> u64 {
+        self.digest(owner).map_or(0, |digest| digest.version)
+    }
+}

@@ -209,8 +209,8 @@ pub(crate) struct Swim {
     configured_size: usize,
     timers: BTreeMap<(Duration, u64), Timer<SwimId>>,
     next_timer: u64,
-    /// Avoids a search through thousands of members while there is no suspicion.
-    may_have_suspects: bool,
+    /// Avoids a search through thousands of members while there is no suspicion. Stays true until the engine resets it.
+    pub(crate) may_have_suspects: bool,
 }
 
 impl fmt::Debug for Swim {
@@ -237,23 +237,9 @@ impl Swim {
         self.foca.identity()
     }
 
-    pub(crate) fn alive_count(&self) -> usize {
-        self.foca.num_members()
-    }
-
     /// Iterates over all known members in any state.
     pub(crate) fn members(&self) -> impl Iterator<Item = &Member<SwimId>> {
         self.foca.iter_membership_state()
-    }
-
-    /// Whether a member may be suspected. Stays true until [`set_may_have_suspects`](Self::set_may_have_suspects)
-    /// resets it.
-    pub(crate) const fn may_have_suspects(&self) -> bool {
-        self.may_have_suspects
-    }
-
-    pub(crate) const fn set_may_have_suspects(&mut self, value: bool) {
-        self.may_have_suspects = value;
     }
 
     /// Returns a hash of all members and whether they are alive. Suspicions are excluded, because they change too
@@ -395,7 +381,7 @@ impl Swim {
             self.timers.insert((now + after, self.next_timer), timer);
         }
         // The number of transmissions depends on the size of the cluster.
-        let cluster_size = (self.alive_count() + 1).next_power_of_two();
+        let cluster_size = (self.foca.num_members() + 1).next_power_of_two();
         if cluster_size != self.configured_size
             && self
                 .foca

@@ -94,11 +94,7 @@ impl GossipEngine {
     }
 
     pub(super) fn check_can_admit(&self, what: &str) -> Result<()> {
-        if self
-            .roster()
-            .holder(self.local_node)
-            .is_some_and(|entry| entry.role.admits())
-        {
+        if self.roster.admits(self.local_node) {
             return Ok(());
         }
         Err(Error::new(
@@ -190,8 +186,7 @@ impl GossipEngine {
             );
             Some(Objection::Proposed(signed))
         });
-        let proposer = self.roster().holder(from);
-        if objection.is_none() && proposer.is_some_and(|proposer| proposer.role.admits()) {
+        if objection.is_none() && self.roster.admits(from) {
             let until = now + ms(self.config.admission_timeout_ms) * 2;
             self.accepted_proposals.insert(entry.node, (entry, until));
         }

@@ -65,6 +65,16 @@ pub(super) struct Broadcast {
     objection: Option<RosterEntry>,
 }
 
+impl Broadcast {
+    /// Returns when the next retry or the report is due.
+    fn due_at(&self) -> Duration {
+        match self.is_reported {
+            true => self.next_retry,
+            false => self.next_retry.min(self.deadline),
+        }
+    }
+}
+
 impl GossipEngine {
     /// Returns an operation that has finished already.
     pub(super) fn completed_operation(&mut self) -> OperationId {
@@ -141,16 +151,7 @@ impl GossipEngine {
     }
 
     pub(super) fn next_broadcast_deadline(&self) -> Option<Duration> {
-        self.broadcasts
-            .values()
-            .map(|broadcast| {
-                if broadcast.is_reported {
-                    broadcast.next_retry
-                } else {
-                    broadcast.next_retry.min(broadcast.deadline)
-                }
-            })
-            .min()
+        self.broadcasts.values().map(Broadcast::due_at).min()
     }
 
     pub(super) fn handle_ack(
@@ -204,9 +205,7 @@ impl GossipEngine {
         let due: Vec<u64> = self
             .broadcasts
             .iter()
-            .filter(|(_, broadcast)| {
-                now >= broadcast.next_retry || (!broadcast.is_reported && now >= broadcast.deadline)
-            })
+            .filter(|(_, broadcast)| now >= broadcast.due_at())
             .map(|(id, _)| *id)
             .collect();
         for id in due {
@@ -215,10 +214,8 @@ impl GossipEngine {
     }
 
     fn retry_broadcast(&mut self, id: u64, now: Duration) {
-        let Some(broadcast) = self.broadcasts.get_mut(&id) else {
-            return;
-        };
-        if !broadcast.is_reported && now >= broadcast.deadline {
+        let is_late = |broadcast: &Broadcast| now >= broadcast.deadline;
+        if self.broadcasts.get(&id).is_some_and(is_late) {
             self.report_broadcast(id, now);
         }
         let Some(broadcast) = self.broadcasts.get_mut(&id) else {
@@ -250,13 +247,7 @@ impl GossipEngine {
     }
 
     fn finish_broadcast(&mut self, id: u64, now: Duration) {
-        if self
-            .broadcasts
-            .get(&id)
-            .is_some_and(|broadcast| !broadcast.is_reported)
-        {
-            self.report_broadcast(id, now);
-        }
+        self.report_broadcast(id, now);
         // Members without an acknowledgement are synchronized as soon as they answer a probe.
         if let Some(broadcast) = self.broadcasts.remove(&id)
             && matches!(
@@ -270,9 +261,9 @@ impl GossipEngine {
         }
     }
 
-    /// Publishes the result of the operation.
+    /// Publishes the result of the operation. A second call does nothing.
     fn report_broadcast(&mut self, id: u64, now: Duration) {
-        let Some(broadcast) = self.broadcasts.get_mut(&id) else {
+        let Some(broadcast) = self.broadcasts.get_mut(&id).filter(|it| !it.is_reported) else {
             return;
         };
         broadcast.is_reported = true;

@@ -225,11 +225,7 @@ impl GossipEngine {
         let since = *self.keyring.stale_since.get_or_insert(now);
         let delay_factor: usize = self
             .alive_others()
-            .filter(|node| *node < self.local_node)
-            .filter(|node| {
-                let entry = self.roster().holder(*node);
-                entry.is_some_and(|entry| entry.role.admits())
-            })
+            .filter(|node| *node < self.local_node && self.roster.admits(*node))
             .count();
         let delay_factor = u32::try_from(delay_factor).unwrap_or(u32::MAX).min(15);
         if now >= since + ROTATION_DELAY + ROTATION_DELAY_PER_NODE * delay_factor {

@@ -189,28 +189,22 @@ impl GossipEngine {
     /// Repeats recent packets over a new link, after the packet `first`.
     fn resend(&mut self, to: &NodeId, at: SocketAddr, first: Option<Vec<u8>>) {
         let now = self.clock;
-        let (waiting, others): (VecDeque<RecentPacket>, _) =
+        let (mut waiting, others): (VecDeque<RecentPacket>, _) =
             std::mem::take(&mut self.recent_packets)
                 .into_iter()
                 .filter(|recent| now < recent.sent_at + RESEND_WINDOW)
                 .partition(|recent| recent.to == to.node);
         self.recent_packets = others;
-        let mut first = first;
-        for RecentPacket { packet, kind, .. } in waiting {
-            match first.take() {
-                Some(mut both) if both.len() + packet.len() <= MAX_PACKET_BYTES => {
-                    both.extend_from_slice(&packet);
-                    self.send_at(to, at, &both, kind);
+        if let Some(first) = first {
+            match waiting.front_mut() {
+                Some(next) if first.len() + next.packet.len() <= MAX_PACKET_BYTES => {
+                    next.packet = [&first[..], &next.packet[..]].concat();
                 }
-                Some(first_packet) => {
-                    self.send_at(to, at, &first_packet, TrafficKind::Other);
-                    self.send_at(to, at, &packet, kind);
-                }
-                None => self.send_at(to, at, &packet, kind),
+                _ => self.send_at(to, at, &first, TrafficKind::Other),
             }
         }
-        if let Some(first_packet) = first {
-            self.send_at(to, at, &first_packet, TrafficKind::Other);
+        for recent in waiting {
+            self.send_at(to, at, &recent.packet, recent.kind);
         }
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
-use arpanet_core::discovery::{Member, MemberState, Record};
+use arpanet_core::discovery::{Member, MemberState};
 use arpanet_core::transport::relayed_node;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -274,22 +274,16 @@ impl GossipEngine {
 
     /// Publishes an event if a member has changed.
     pub(super) fn report_member(&mut self, node: NodeAddr) {
-        match self.member_view(node) {
-            Some(member) => {
-                if self
-                    .reported_members
-                    .get(&node)
-                    .is_none_or(|reported| **reported != member)
-                {
-                    self.reported_members.insert(node, Arc::new(member.clone()));
-                    self.events.push_back(GossipEvent::Member(member));
-                }
-            }
-            None => {
-                if self.reported_members.remove(&node).is_some() {
-                    self.events.push_back(GossipEvent::MemberGone(node));
-                }
-            }
+        let current = self.member_view(node);
+        if current.as_ref() == self.reported_members.get(&node).map(Arc::as_ref) {
+            return;
+        }
+        if let Some(member) = current {
+            self.reported_members.insert(node, Arc::new(member.clone()));
+            self.events.push_back(GossipEvent::Member(member));
+        } else {
+            self.reported_members.remove(&node);
+            self.events.push_back(GossipEvent::MemberGone(node));
         }
     }
 
@@ -322,16 +316,10 @@ impl GossipEngine {
 
     /// Publishes an event for each record that is suspended or restored.
     fn report_suspension(&mut self, owner: NodeAddr) {
-        let is_suspended = !self.is_alive(owner);
-        for (key, _, value) in self.store.live_records_of(owner) {
-            if !key.starts_with('~') {
-                self.events.push_back(GossipEvent::Record {
-                    owner,
-                    key: key.to_owned(),
-                    record: Some(Record::new(value.clone()).suspended(is_suspended)),
-                });
-            }
-        }
+        let records = self.store.live_records_of(owner);
+        let changes = records.map(|(key, _, value)| (key.to_owned(), Some(value.clone())));
+        let changes = changes.collect();
+        self.report_changes(owner, changes);
     }
 
     /// Announces this node to a few nodes that are not alive.
@@ -377,7 +365,7 @@ impl GossipEngine {
     }
 
     fn update_suspicions(&mut self, now: Duration) {
-        if !self.swim.may_have_suspects() {
+        if !self.swim.may_have_suspects {
             return;
         }
         let suspects: BTreeSet<NodeAddr> = self
@@ -386,7 +374,7 @@ impl GossipEngine {
             .filter(|member| member.state() == foca::State::Suspect)
             .filter_map(|member| wire::node_addr(member.id().node))
             .collect();
-        self.swim.set_may_have_suspects(!suspects.is_empty());
+        self.swim.may_have_suspects = !suspects.is_empty();
         let changed: BTreeSet<NodeAddr> = suspects.union(&self.suspects).copied().collect();
         let timeout = ms(self.config.suspicion_timeout_ms) + SUSPICION_GRACE_PERIOD;
         for node in changed {

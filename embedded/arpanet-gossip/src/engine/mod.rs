@@ -54,11 +54,9 @@ use arpanet_core::roster::{NodePublicKey, Roster};
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result, RosterEntry};
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
-use hkdf::Hkdf;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
-use sha2::Sha256;
 use zeroize::Zeroizing;
 
 use self::anti_entropy::{QueuedSync, SyncScope, SyncSession};
@@ -74,6 +72,7 @@ use self::traffic::TrafficKind;
 pub use self::traffic::{GossipTraffic, TrafficCount};
 use crate::config::{GossipConfig, ms};
 use crate::fragment::{ReassemblyBuffer, split_message};
+use crate::keyed_hash::derive_key;
 use crate::link::NodeId;
 use crate::link_table::LinkTable;
 use crate::roster::{SignedEntry, SignedRoster};
@@ -443,7 +442,7 @@ impl GossipEngine {
             return None;
         }
         let is_idle = !self.has_dead_members
-            && !self.swim.may_have_suspects()
+            && !self.swim.may_have_suspects
             && self.direct_probes.is_empty()
             && self.detours.values().all(Detour::is_settled);
         let tick_slack = if is_idle {
@@ -512,12 +511,8 @@ impl GossipEngine {
     /// generate the same keys.
     pub fn reseed(&mut self, fresh: &[u8; 32]) {
         let previous = Zeroizing::new(self.rng.random::<[u8; 32]>());
-        let mut seed = Zeroizing::new([0; 32]);
-        let expanded = Hkdf::<Sha256>::new(Some(fresh), previous.as_slice())
-            .expand(b"arpanet2 gossip reseed v1", seed.as_mut_slice());
-        if expanded.is_ok() {
-            self.rng = StdRng::from_seed(*seed);
-        }
+        let seed = derive_key(fresh, previous.as_slice(), &[b"arpanet2 gossip reseed v1"]);
+        self.rng = StdRng::from_seed(*seed);
     }
 
     const fn fresh_id(&mut self) -> u64 {

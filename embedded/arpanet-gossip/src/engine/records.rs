@@ -15,6 +15,7 @@ use crate::wire::{self, Delta, SignedRecord};
 
 /// The key of a record that marks a node as having left. Keys that start with `~` are reserved.
 pub(super) const LEFT_KEY: &str = "~left";
+const GAP_SYNC_DELAY: Duration = Duration::from_millis(50);
 
 impl GossipEngine {
     /// Publishes a record, or replaces the one with the same key. The operation finishes when all living members have
@@ -139,7 +140,8 @@ impl GossipEngine {
                     self.raise_start_count(now);
                 }
                 if self.store.has_gap(owner) {
-                    self.schedule_gap_sync(owner, from, now);
+                    // The missing delta may arrive next. If not, it is requested from the member that sent the newer one.
+                    self.gaps.insert(owner, (from, now + GAP_SYNC_DELAY));
                 }
                 true
             }
@@ -231,21 +233,9 @@ impl GossipEngine {
         operation
     }
 
-    fn schedule_gap_sync(&mut self, owner: NodeAddr, from: NodeAddr, now: Duration) {
-        // The missing delta may arrive next. If not, it is requested from the member that sent the newer one.
-        self.gaps
-            .insert(owner, (from, now + Duration::from_millis(50)));
-    }
-
     pub(super) fn sync_gaps(&mut self, now: Duration) {
-        let due: Vec<(NodeAddr, NodeAddr)> = self
-            .gaps
-            .iter()
-            .filter(|(_, (_, at))| now >= *at)
-            .map(|(owner, (from, _))| (*owner, *from))
-            .collect();
-        for (owner, from) in due {
-            self.gaps.remove(&owner);
+        let due = Vec::from_iter(self.gaps.extract_if(.., |_, (_, at)| now >= *at));
+        for (owner, (from, _)) in due {
             if self.store.has_gap(owner) {
                 self.start_sync(Some(from), SyncScope::Owner(owner), now);
             }

@@ -78,6 +78,28 @@ impl SyncSession {
         self.deadline
     }
 
+    /// Whether the next request makes progress. Without this check, a malicious member could continue forever.
+    fn makes_progress(&mut self, next: u16, current_digest: Option<NodeDigest>) -> bool {
+        match self.stage {
+            SyncStage::Hashes => false,
+            SyncStage::Roster(from) | SyncStage::Members(from) => next > from,
+            SyncStage::Records(from) if next != from => {
+                self.stalled_rounds = 0;
+                next > from
+            }
+            SyncStage::Records(_) => {
+                let is_stalled = self.previous_digest == current_digest;
+                self.stalled_rounds = if is_stalled {
+                    self.stalled_rounds + 1
+                } else {
+                    0
+                };
+                self.previous_digest = current_digest;
+                self.stalled_rounds <= MAX_ROUNDS
+            }
+        }
+    }
+
     #[cfg(any(test, fuzzing))]
     pub(in crate::engine) const fn request_id(&self) -> u64 {
         self.request_id
@@ -388,9 +410,6 @@ impl GossipEngine {
             }
             SyncScope::Owner(owner) => {
                 let current_digest = self.store.digest(owner);
-                let Some(session) = &mut self.sync_session else {
-                    return;
-                };
                 let is_stalled = session.previous_digest == current_digest;
                 session.round = if is_stalled { session.round + 1 } else { 0 };
                 session.previous_digest = current_digest;
@@ -401,14 +420,12 @@ impl GossipEngine {
                 }
             }
             SyncScope::Full => {
-                if !self.makes_progress(next) {
+                let digest = wire::node_addr(next).and_then(|owner| self.store.digest(owner));
+                if !session.makes_progress(next, digest) {
                     return self.next_stage(now);
                 }
             }
         }
-        let Some(session) = &mut self.sync_session else {
-            return;
-        };
         session.stage = match session.stage {
             SyncStage::Hashes => return,
             SyncStage::Roster(_) => SyncStage::Roster(next),
@@ -416,33 +433,6 @@ impl GossipEngine {
             SyncStage::Records(_) => SyncStage::Records(next),
         };
         self.send_sync_request(now);
-    }
-
-    /// Whether the next request makes progress. Without this check, a malicious member could continue forever.
-    fn makes_progress(&mut self, next: u16) -> bool {
-        let owner = wire::node_addr(next);
-        let current_digest = owner.and_then(|owner| self.store.digest(owner));
-        let Some(session) = &mut self.sync_session else {
-            return false;
-        };
-        match session.stage {
-            SyncStage::Hashes => false,
-            SyncStage::Roster(from) | SyncStage::Members(from) => next > from,
-            SyncStage::Records(from) if next != from => {
-                session.stalled_rounds = 0;
-                next > from
-            }
-            SyncStage::Records(_) => {
-                let is_stalled = session.previous_digest == current_digest;
-                session.stalled_rounds = if is_stalled {
-                    session.stalled_rounds + 1
-                } else {
-                    0
-                };
-                session.previous_digest = current_digest;
-                session.stalled_rounds <= MAX_ROUNDS
-            }
-        }
     }
 }
 

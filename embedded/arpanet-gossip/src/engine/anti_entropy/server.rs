@@ -71,7 +71,7 @@ impl GossipEngine {
             let entries = Vec::new();
             self.send_message(node, &GossipMessage::RosterDelta { entries, requested });
         }
-        self.send_response_end(node, id, next_different.or_else(|| next_start(to)));
+        self.send_response_end(node, id, next_different.or(to.checked_add(1)));
     }
 
     fn signed_entries_of(&self, nodes: &[u16]) -> Vec<Vec<SignedEntry>> {
@@ -167,7 +167,7 @@ impl GossipEngine {
             .take_while(|digest| digest.owner <= to)
             .collect();
         let mut budget = MAX_RESPONSE_DATAGRAMS;
-        let mut next = next_start(to);
+        let mut next = to.checked_add(1);
         let mut requested = Vec::new();
         // Requests for a single owner are repeated until nothing is missing, which also covers lost datagrams.
         let is_single_owner = from == to;
@@ -257,9 +257,4 @@ impl GossipEngine {
             }
         }
     }
-}
-
-/// Returns the start of the next request, or `None` at the end.
-const fn next_start(to: u16) -> Option<u16> {
-    if to == u16::MAX { None } else { Some(to + 1) }
 }

@@ -4,7 +4,6 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::{fmt, io};
 
 use arpanet_core::AppNet;
-use arpanet_core::addr::SystemSubnet;
 use tokio::net::TcpSocket;
 
 /// A container with its own sockets of the server, see [`DnsServer::serve_container`](crate::DnsServer::serve_container).
@@ -64,12 +63,6 @@ impl DnsClient<'_> {
             Self::HostResolver => None,
             Self::Container(container) => Some(container.ip),
         }
-    }
-
-    /// Whether the client is a container, and not a host.
-    pub(crate) fn is_container(self) -> bool {
-        self.ip()
-            .is_some_and(|ip| !SystemSubnet::Overlay.cidr().contains(&ip))
     }
 
     /// Returns `None` if the client has no [`EngineResolver`].

@@ -92,7 +92,7 @@ pub(crate) fn try_respond(
     let ips = &mut buffer.ips;
     ips.clear();
     let mut is_truncated = false;
-    let instances = match zone.domain().parse_name(&labels[..label_count]) {
+    let instances = match zone.domain.parse_name(&labels[..label_count]) {
         QueryName::Service { name, tag } => index.service(name, tag, client),
         // The container engine can have the name in another network of the client. A node can have a closer spelling.
         QueryName::SingleLabel(name) => Some(index.bare_name(name, client))
@@ -118,7 +118,7 @@ pub(crate) fn try_respond(
     let negative_answer = if query.wants_a {
         &[]
     } else {
-        zone.negative_answer()?.0.as_slice()
+        zone.negative_answer.as_ref()?.0.as_slice()
     };
     if query.question_end + negative_answer.len() + OPT_RECORD.len() > limit.bytes {
         return None;

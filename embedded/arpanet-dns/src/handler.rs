@@ -1,10 +1,10 @@
 //! Handles a query that was received on any socket: answers it from the index, or forwards it.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
-use arpanet_core::Result;
+use arpanet_core::{Result, SystemSubnet};
 use hickory_proto::op::{Edns, Message, MessageType, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, RecordType};
@@ -29,7 +29,7 @@ const ENGINE_FORWARD_TIMEOUT: Duration = Duration::from_secs(12);
 /// Handles queries. All sockets share one handler.
 #[derive(Debug)]
 pub(crate) struct QueryHandler {
-    domain: String,
+    pub(crate) domain: String,
     zone: Zone,
     index: RwLock<Index>,
     upstreams: RwLock<Arc<Upstreams>>,
@@ -56,7 +56,8 @@ pub(crate) struct ForwardedQuery {
     query: Message,
     limit: ResponseLimit,
     lookup: ZoneLookup,
-    is_from_container: bool,
+    /// Identifies the client's share of forwarded queries.
+    pub(crate) client_ip: Option<Ipv4Addr>,
 }
 
 impl QueryHandler {
@@ -64,7 +65,7 @@ impl QueryHandler {
         let domain = Domain::new(&config.domain)?;
         let delegate: Vec<SocketAddr> = config.forward_zone.into_iter().collect();
         Ok(Self {
-            zone: Zone::new(domain, !config.upstreams.is_empty()).delegated(!delegate.is_empty()),
+            zone: Zone::new(domain, !config.upstreams.is_empty(), !delegate.is_empty()),
             domain: config.domain,
             index: RwLock::default(),
             upstreams: RwLock::new(Arc::new(Upstreams::new(config.upstreams, config.timeout))),
@@ -75,28 +76,16 @@ impl QueryHandler {
         })
     }
 
-    pub(crate) const fn domain(&self) -> &String {
-        &self.domain
-    }
-
-    pub(crate) const fn index(&self) -> &RwLock<Index> {
-        &self.index
+    pub(crate) fn index_mut(&self) -> RwLockWriteGuard<'_, Index> {
+        write(&self.index)
     }
 
     pub(crate) fn upstreams(&self) -> Arc<Upstreams> {
-        Arc::clone(
-            &self
-                .upstreams
-                .read()
-                .unwrap_or_else(PoisonError::into_inner),
-        )
+        Arc::clone(&read(&self.upstreams))
     }
 
     pub(crate) fn set_upstreams(&self, resolvers: Vec<SocketAddr>) {
-        let mut upstreams = self
-            .upstreams
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut upstreams = write(&self.upstreams);
         self.zone
             .set_has_upstreams(!resolvers.is_empty() || self.engine_upstreams().is_some());
         *upstreams = Arc::new(Upstreams::new(resolvers, self.upstream_timeout));
@@ -104,21 +93,14 @@ impl QueryHandler {
 
     /// Returns `None` if the container engine configures no resolvers.
     pub(crate) fn engine_upstreams(&self) -> Option<Arc<Upstreams>> {
-        let upstreams = self
-            .engine_upstreams
-            .read()
-            .unwrap_or_else(PoisonError::into_inner);
-        (!upstreams.resolvers().is_empty()).then(|| Arc::clone(&upstreams))
+        let upstreams = read(&self.engine_upstreams);
+        (!upstreams.resolvers.is_empty()).then(|| Arc::clone(&upstreams))
     }
 
     pub(crate) fn set_engine_upstreams(&self, resolvers: Vec<SocketAddr>) {
         self.zone
-            .set_has_upstreams(!resolvers.is_empty() || !self.upstreams().resolvers().is_empty());
-        let upstreams = Arc::new(Upstreams::new(resolvers, self.upstream_timeout));
-        *self
-            .engine_upstreams
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = upstreams;
+            .set_has_upstreams(!resolvers.is_empty() || !self.upstreams().resolvers.is_empty());
+        *write(&self.engine_upstreams) = Arc::new(Upstreams::new(resolvers, self.upstream_timeout));
     }
 
     /// Answers a message, or returns what is needed to forward it.
@@ -143,10 +125,10 @@ impl QueryHandler {
         transport: DnsTransport,
         buffer: &mut ResponseBuffer,
     ) -> bool {
-        if self.zone.is_delegated() || matches!(client, DnsClient::HostResolver) {
+        if self.zone.is_delegated || matches!(client, DnsClient::HostResolver) {
             return false;
         }
-        let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
+        let index = read(&self.index);
         fast_path::try_respond(&self.zone, &index, message, client, transport, buffer).is_some()
     }
 
@@ -182,14 +164,13 @@ impl QueryHandler {
                 query,
                 limit,
                 lookup,
-                is_from_container: client.is_container(),
+                client_ip: client.ip(),
             })),
         }
     }
 
     fn look_up(&self, query: &Message, client: DnsClient<'_>) -> ZoneLookup {
-        let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
-        self.zone.look_up(&index, query, client)
+        self.zone.look_up(&read(&self.index), query, client)
     }
 
     /// Returns SERVFAIL, for a client that has too many forwarded queries.
@@ -212,8 +193,10 @@ impl QueryHandler {
             query,
             limit,
             mut lookup,
-            is_from_container,
+            client_ip,
         } = forwarded;
+        let is_from_container =
+            client_ip.is_some_and(|ip| !SystemSubnet::Overlay.cidr().contains(&ip));
         let respond = |answer| encode(self.zone.respond(&query, answer), limit);
         let ask_engine = async |within| {
             timeout(within, query_engine(engine?, &bytes, limit))
@@ -302,6 +285,14 @@ impl QueryHandler {
             _ => None,
         }
     }
+}
+
+fn read<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
+    lock.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn write<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
+    lock.write().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn is_nxdomain(response: &Message) -> bool {

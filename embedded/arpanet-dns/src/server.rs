@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arpanet_core::discovery::Instance;
@@ -17,7 +17,6 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::handler::QueryHandler;
-use crate::index::Index;
 use crate::listener::{ClientLimits, DnsListener, ListenerKind};
 use crate::{ContainerClient, DnsConfig, EngineResolver, SearchList, tcp, udp};
 
@@ -41,7 +40,7 @@ pub struct DnsServer {
 impl fmt::Debug for DnsServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DnsServer")
-            .field("domain", self.handler.domain())
+            .field("domain", &self.handler.domain)
             .finish_non_exhaustive()
     }
 }
@@ -61,7 +60,7 @@ impl DnsServer {
     ) -> Result<Self> {
         let handler = Arc::new(QueryHandler::new(config)?);
         let mut watches = DiscoveryWatches::subscribe(&*discovery).await?;
-        watches.apply_snapshots(handler.index()).await;
+        watches.apply_snapshots(&handler).await;
         let server = Self {
             handler: Arc::clone(&handler),
             addresses: Mutex::default(),
@@ -130,11 +129,7 @@ impl DnsServer {
         kind: ListenerKind,
     ) -> Result<impl Future<Output = ()> + Send + use<>> {
         let (udp, tcp, _) = register_sockets(udp, tcp)?;
-        let listener = Arc::new(DnsListener {
-            handler: Arc::clone(&self.handler),
-            limits: ClientLimits::default(),
-            kind,
-        });
+        let listener = self.listener(kind);
         Ok(async move {
             tokio::join!(
                 udp::serve(udp, Arc::clone(&listener)),
@@ -149,15 +144,24 @@ impl DnsServer {
     /// [`InvalidInput`](ErrorKind::InvalidInput) if one of them is an upstream.
     pub fn add_own_addresses(&self, addresses: &[SocketAddr]) -> Result<()> {
         self.check_not_self(addresses)?;
-        self.addresses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .extend(addresses);
+        lock(&self.addresses).extend(addresses);
         // The engine can have this socket as its resolver.
         if let Some(upstreams) = self.handler.engine_upstreams() {
-            self.set_engine_upstreams(upstreams.resolvers().to_vec());
+            self.set_engine_upstreams(upstreams.resolvers.clone());
         }
         Ok(())
+    }
+
+    fn listener(&self, kind: ListenerKind) -> Arc<DnsListener> {
+        let limits = match kind {
+            ListenerKind::Container(..) => self.container_limits.clone(),
+            ListenerKind::Shared | ListenerKind::HostResolver => ClientLimits::default(),
+        };
+        Arc::new(DnsListener {
+            handler: Arc::clone(&self.handler),
+            limits,
+            kind,
+        })
     }
 
     fn add_listener(
@@ -168,11 +172,7 @@ impl DnsServer {
     ) -> Result<()> {
         let (udp, tcp, addresses) = register_sockets(udp, tcp)?;
         self.add_own_addresses(&addresses)?;
-        let listener = Arc::new(DnsListener {
-            handler: Arc::clone(&self.handler),
-            limits: ClientLimits::default(),
-            kind,
-        });
+        let listener = self.listener(kind);
         for _ in 0..TASKS_PER_SOCKET {
             self.spawn(udp::serve(Arc::clone(&udp), Arc::clone(&listener)));
         }
@@ -195,7 +195,7 @@ impl DnsServer {
             ),
         ] {
             if let Some(address) = servers
-                .resolvers()
+                .resolvers
                 .iter()
                 .find(|server| reaches_any(**server, addresses))
             {
@@ -218,25 +218,14 @@ impl DnsServer {
         client: watch::Receiver<ContainerClient>,
         engine: Arc<dyn EngineResolver>,
     ) -> Result<()> {
-        let (udp, tcp, _) = register_sockets(udp, tcp)?;
-        let listener = Arc::new(DnsListener {
-            handler: Arc::clone(&self.handler),
-            limits: self.container_limits.clone(),
-            kind: ListenerKind::Container(client, engine),
-        });
-        tokio::join!(
-            udp::serve(udp, Arc::clone(&listener)),
-            tcp::serve(tcp, listener)
-        );
+        let kind = ListenerKind::Container(client, engine);
+        self.serve(udp, tcp, kind)?.await;
         Ok(())
     }
 
     /// Replaces the resolvers for names outside of the domain. Ignores addresses of this server, which would cause a loop.
     pub fn set_upstreams(&self, mut upstreams: Vec<SocketAddr>) {
-        let addresses = self
-            .addresses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let addresses = lock(&self.addresses);
         upstreams.retain(|upstream| !reaches_any(*upstream, &addresses));
         self.handler.set_upstreams(upstreams);
     }
@@ -254,48 +243,35 @@ impl DnsServer {
     }
 
     fn set_engine_upstreams(&self, mut upstreams: Vec<SocketAddr>) {
-        let addresses = self
-            .addresses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let addresses = lock(&self.addresses);
         upstreams.retain(|upstream| !reaches_any(*upstream, &addresses));
         self.handler.set_engine_upstreams(upstreams);
     }
 
     fn change_search_lists(&self, change: impl FnOnce(&mut [SearchList; 2])) {
-        let mut lists = self
-            .search_lists
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut lists = lock(&self.search_lists);
         change(&mut lists);
-        let index = self.handler.index().write();
-        index.unwrap_or_else(PoisonError::into_inner).search_list = lists[0].union(&lists[1]);
+        self.handler.index_mut().search_list = lists[0].union(&lists[1]);
     }
 
     /// Sets or removes the networks of the local container with this address. Without them, a container is assumed to be only in
     /// the network that contains its address.
     pub fn set_client_networks(&self, client: Ipv4Addr, networks: Option<Vec<AppNet>>) {
-        let index = self.handler.index().write();
-        let mut index = index.unwrap_or_else(PoisonError::into_inner);
-        index.set_client_networks(client, networks);
+        self.handler
+            .index_mut()
+            .set_client_networks(client, networks);
     }
 
     /// Hides the instances that these nodes have in these subnets. Replaces the previous set.
     ///
     /// The server identifies networks by their subnet. On these nodes, the subnet belongs to another network than on this host.
     pub fn set_hidden_subnets(&self, hidden: BTreeSet<(NodeAddr, AppNet)>) {
-        let index = self.handler.index().write();
-        index
-            .unwrap_or_else(PoisonError::into_inner)
-            .set_hidden(hidden);
+        self.handler.index_mut().set_hidden(hidden);
     }
 
     /// Sets the containers whose instances have no names, by their nodes and names. Replaces those of an earlier call.
     pub fn set_hidden_containers(&self, hidden: &BTreeSet<(NodeAddr, String)>) {
-        let index = self.handler.index().write();
-        index
-            .unwrap_or_else(PoisonError::into_inner)
-            .set_hidden_containers(hidden);
+        self.handler.index_mut().set_hidden_containers(hidden);
     }
 
     /// Resolves a name of the domain in all networks, such as `web`, `node1`, `v2.web` or `web.service.consul`. Returns no
@@ -320,16 +296,12 @@ impl DnsServer {
 
     /// Stops the server and closes its sockets. A second call does nothing.
     pub async fn stop(&self) {
-        let mut tasks =
-            std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut tasks = std::mem::take(&mut *lock(&self.tasks));
         tasks.shutdown().await;
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .spawn_boxed(task);
+        lock(&self.tasks).spawn_boxed(task);
     }
 }
 
@@ -348,26 +320,26 @@ impl DiscoveryWatches {
     }
 
     /// Waits for the first change of both watches, which contains all data.
-    async fn apply_snapshots(&mut self, index: &RwLock<Index>) -> Option<()> {
+    async fn apply_snapshots(&mut self, handler: &QueryHandler) -> Option<()> {
         let members = self.members.next().await?;
         let instances = self.instances.next().await?;
-        let mut index = index.write().unwrap_or_else(PoisonError::into_inner);
+        let mut index = handler.index_mut();
         index.apply_members(members);
         index.apply_instances(instances);
         Some(())
     }
 
     /// Applies changes until a watch ends.
-    async fn apply_changes(&mut self, index: &RwLock<Index>) -> Option<()> {
+    async fn apply_changes(&mut self, handler: &QueryHandler) -> Option<()> {
         loop {
             tokio::select! {
                 change = self.members.next() => {
                     let change = change?;
-                    index.write().unwrap_or_else(PoisonError::into_inner).apply_members(change);
+                    handler.index_mut().apply_members(change);
                 }
                 change = self.instances.next() => {
                     let change = change?;
-                    index.write().unwrap_or_else(PoisonError::into_inner).apply_instances(change);
+                    handler.index_mut().apply_instances(change);
                 }
             }
         }
@@ -381,7 +353,7 @@ async fn keep_index_current(
     handler: Arc<QueryHandler>,
 ) {
     loop {
-        watches.apply_changes(handler.index()).await;
+        watches.apply_changes(&handler).await;
         tracing::debug!("a watch of discovery has ended");
         watches = loop {
             sleep(WATCH_RETRY_INTERVAL).await;
@@ -391,6 +363,10 @@ async fn keep_index_current(
             }
         };
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Registers sockets with Tokio. Also returns their addresses.

@@ -64,6 +64,7 @@ async fn handle_connection(
     listener: &DnsListener,
     pass: GatePass,
 ) -> std::io::Result<()> {
+    let (handler, limits) = (&listener.handler, &listener.limits);
     let mut pass = Some(pass);
     let mut message = Vec::new();
     let mut buffer = ResponseBuffer::default();
@@ -74,32 +75,19 @@ async fn handle_connection(
             stream.read_exact(&mut message).await
         };
         timeout(IDLE_TIMEOUT, read).await??;
-        let (handled, client_ip) = listener.with_client(source, |client| {
-            (
-                listener
-                    .handler
-                    .handle(&message, client, DnsTransport::Tcp, &mut buffer),
-                client.ip(),
-            )
+        let handled = listener.with_client(source, |client| {
+            handler.handle(&message, client, DnsTransport::Tcp, &mut buffer)
         });
         let response = match handled {
             HandledQuery::Responded => std::mem::take(&mut buffer.response),
             HandledQuery::Ignored => return Ok(()),
-            HandledQuery::Forward(query) => match listener.limits.forwarding.try_acquire(client_ip)
-            {
-                Some(permit) => {
-                    listener
-                        .handler
-                        .forward(*query, permit, listener.engine())
-                        .await
-                }
-                None => listener.handler.server_failure(&query),
+            HandledQuery::Forward(query) => match limits.forwarding.try_acquire(query.client_ip) {
+                Some(permit) => handler.forward(*query, permit, listener.engine()).await,
+                None => handler.server_failure(&query),
             },
         };
         let length = u16::try_from(response.len()).map_err(std::io::Error::other)?;
-        let mut frame = Vec::with_capacity(2 + response.len());
-        frame.extend_from_slice(&length.to_be_bytes());
-        frame.extend_from_slice(&response);
+        let frame = [&length.to_be_bytes()[..], &response[..]].concat();
         timeout(IDLE_TIMEOUT, stream.write_all(&frame)).await??;
         pass.take();
     }

@@ -17,7 +17,7 @@ use crate::handler::{HandledQuery, QueryHandler};
 /// network, `twice` with one address under two ids, and `many` with 100 instances.
 pub(crate) fn test_handler(config: DnsConfig) -> QueryHandler {
     let handler = QueryHandler::new(config).unwrap();
-    let mut index = handler.index().write().unwrap();
+    let mut index = handler.index_mut();
     let node = "0.1".parse().unwrap();
     let member = Member::new(node, "node1".parse().unwrap(), Role::Boot);
     index.apply_members(Change::Upsert(node, member));

@@ -71,9 +71,7 @@ fn resolves_container_names_only_in_their_networks() {
     let both = ["10.1.0.0/16", "10.2.0.0/16"].map(|net| net.parse().unwrap());
 
     handler
-        .index()
-        .write()
-        .unwrap()
+        .index_mut()
         .set_client_networks("10.1.0.99".parse().unwrap(), Some(both.to_vec()));
     let answer = query_from(&handler, "db.", RecordType::A, "10.1.0.99");
     assert_eq!(ips(&answer), db);
@@ -125,7 +123,7 @@ fn handler_with_similar_names() -> QueryHandler {
         let names = names.split(' ').map(|name| name.parse().unwrap());
         instance("aliases", ip).with_exact_aliases(names.collect())
     };
-    let mut index = handler.index().write().unwrap();
+    let mut index = handler.index_mut();
     for instance in [
         container("my_db.a_b my_db", "10.1.2.1"),
         container("my-db.a_b my-db", "10.1.2.2"),

@@ -41,22 +41,18 @@ fn handle_batch(
     buffer: &mut ResponseBuffer,
     pass: GatePass,
 ) {
+    let handler = &listener.handler;
     for number in 0..batch.len() {
         let (message, source) = batch.query(number);
-        let (handled, client_ip) = listener.with_client(source.ip(), |client| {
-            (
-                listener
-                    .handler
-                    .handle(message, client, DnsTransport::Udp, buffer),
-                client.ip(),
-            )
+        let handled = listener.with_client(source.ip(), |client| {
+            handler.handle(message, client, DnsTransport::Udp, buffer)
         });
         match handled {
             HandledQuery::Responded => batch.push_response(&mut buffer.response, source),
             HandledQuery::Ignored => {}
             HandledQuery::Forward(query) => {
-                let Some(permit) = listener.limits.forwarding.try_acquire(client_ip) else {
-                    batch.push_response(&mut listener.handler.server_failure(&query), source);
+                let Some(permit) = listener.limits.forwarding.try_acquire(query.client_ip) else {
+                    batch.push_response(&mut handler.server_failure(&query), source);
                     continue;
                 };
                 // A pending query must not keep the port in use after the server has stopped.

@@ -17,7 +17,7 @@ const FALLBACK_TIMEOUTS: u32 = 5;
 /// The resolvers that queries are forwarded to.
 #[derive(Debug)]
 pub(crate) struct Upstreams {
-    resolvers: Vec<SocketAddr>,
+    pub(crate) resolvers: Vec<SocketAddr>,
     timeout: Duration,
     /// The index of the resolver that answered after a timeout, and until when it is tried first.
     fallback: Mutex<(usize, Instant)>,
@@ -30,10 +30,6 @@ impl Upstreams {
             timeout,
             fallback: Mutex::new((0, Instant::now())),
         }
-    }
-
-    pub(crate) fn resolvers(&self) -> &[SocketAddr] {
-        &self.resolvers
     }
 
     /// Forwards an encoded query and returns the encoded response. Tries the resolvers in turn. `None` if none responds.
@@ -152,9 +148,8 @@ async fn query_udp(
 async fn query_tcp(question: &[u8], mut stream: TcpStream) -> std::io::Result<Vec<u8>> {
     let (query, id) = with_random_id(question);
     let length = u16::try_from(query.len()).map_err(std::io::Error::other)?;
-    let mut framed = length.to_be_bytes().to_vec();
-    framed.extend_from_slice(&query);
-    stream.write_all(&framed).await?;
+    let frame = [&length.to_be_bytes()[..], &query[..]].concat();
+    stream.write_all(&frame).await?;
     let length = stream.read_u16().await?;
     let mut response = vec![0; usize::from(length)];
     stream.read_exact(&mut response).await?;
@@ -170,11 +165,9 @@ async fn query_tcp(question: &[u8], mut stream: TcpStream) -> std::io::Result<Ve
 /// Whether a response has the id and the question of the query.
 fn is_response_to(response: &[u8], id: [u8; 2], question: &[u8]) -> bool {
     let is_response = response.get(2).is_some_and(|flags| flags & 0x80 != 0);
-    let expected = question_section(question);
     is_response
         && response.starts_with(&id)
-        && expected.is_some()
-        && expected
+        && question_section(question)
             .zip(question_section(response))
             .is_some_and(|(expected, actual)| expected.eq_ignore_ascii_case(actual))
 }

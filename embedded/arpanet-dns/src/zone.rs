@@ -59,18 +59,18 @@ const NO_SUCH_NAME: ZoneLookup = ZoneLookup::Local(LocalAnswer::NoSuchName);
 /// The domain that this server answers for.
 #[derive(Debug)]
 pub(crate) struct Zone {
-    domain: Domain,
+    pub(crate) domain: Domain,
     soa: Record,
     /// The encoded SOA record for the fast path.
-    negative_answer: Option<NegativeAnswer>,
+    pub(crate) negative_answer: Option<NegativeAnswer>,
     has_upstreams: AtomicBool,
-    /// Whether another server answers for the domain ([`DnsConfig::forward_zone`](crate::DnsConfig::forward_zone)).
-    is_delegated: bool,
+    /// Whether another server answers for the domain, except for names of nodes ([`DnsConfig::forward_zone`](crate::DnsConfig::forward_zone)).
+    pub(crate) is_delegated: bool,
 }
 
 impl Zone {
     /// Creates the zone of a domain. `has_upstreams` is whether other names can be forwarded.
-    pub(crate) fn new(domain: Domain, has_upstreams: bool) -> Self {
+    pub(crate) fn new(domain: Domain, has_upstreams: bool, is_delegated: bool) -> Self {
         let subdomain = |label| {
             domain
                 .subdomain(&[label])
@@ -92,22 +92,8 @@ impl Zone {
             domain,
             soa,
             has_upstreams: has_upstreams.into(),
-            is_delegated: false,
+            is_delegated,
         }
-    }
-
-    /// Sets whether another server answers for the domain, except for names of nodes.
-    pub(crate) const fn delegated(mut self, is_delegated: bool) -> Self {
-        self.is_delegated = is_delegated;
-        self
-    }
-
-    pub(crate) const fn domain(&self) -> &Domain {
-        &self.domain
-    }
-
-    pub(crate) const fn negative_answer(&self) -> Option<&NegativeAnswer> {
-        self.negative_answer.as_ref()
     }
 
     pub(crate) fn has_upstreams(&self) -> bool {
@@ -116,10 +102,6 @@ impl Zone {
 
     pub(crate) fn set_has_upstreams(&self, has_upstreams: bool) {
         self.has_upstreams.store(has_upstreams, Ordering::Relaxed);
-    }
-
-    pub(crate) const fn is_delegated(&self) -> bool {
-        self.is_delegated
     }
 
     /// Decides how to answer a query.

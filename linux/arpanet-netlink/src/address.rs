@@ -1,10 +1,8 @@
 //! IP addresses of links.
 
-use std::net::IpAddr;
-
 use arpanet_core::Result;
 use ipnet::{IpNet, Ipv4Net};
-use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use serde::{Deserialize, Serialize};
 
@@ -61,12 +59,14 @@ impl Netlink {
     /// # Errors
     /// [`arpanet_core::ErrorKind::NotFound`] if the link does not exist.
     pub async fn add_address(&self, link: &str, address: Ipv4Net) -> Result<()> {
+        self.add_ip_address(link, address.into()).await
+    }
+
+    pub(crate) async fn add_ip_address(&self, link: &str, address: IpNet) -> Result<()> {
         let message = self.address_message(link, address).await?;
         let result = self.replace(RouteNetlinkMessage::NewAddress(message)).await;
-        result.context(
-            "add an address",
-            format!("the address {address} can't be added to the link {link}"),
-        )
+        let message = format!("the address {address} can't be added to the link {link}");
+        result.context("add an address", message)
     }
 
     /// Removes an address from a link. Succeeds if the address or the link does not exist.
@@ -77,21 +77,29 @@ impl Netlink {
         if self.link(link).await?.is_none() {
             return Ok(());
         }
+        self.delete_ip_address(link, address.into()).await
+    }
+
+    pub(crate) async fn delete_ip_address(&self, link: &str, address: IpNet) -> Result<()> {
         let message = self.address_message(link, address).await?;
         let result = self.delete(RouteNetlinkMessage::DelAddress(message)).await;
         let message = format!("the address {address} can't be removed from the link {link}");
         result.context("delete an address", message)
     }
 
-    async fn address_message(&self, link: &str, address: Ipv4Net) -> Result<AddressMessage> {
+    async fn address_message(&self, link: &str, address: IpNet) -> Result<AddressMessage> {
         let mut message = AddressMessage::default();
-        message.header.family = AddressFamily::Inet;
         message.header.prefix_len = address.prefix_len();
         message.header.index = self.require_link(link).await?.index;
-        let ip = IpAddr::V4(address.addr());
-        message
-            .attributes
-            .extend([AddressAttribute::Local(ip), AddressAttribute::Address(ip)]);
+        let ip = address.addr();
+        message.attributes.push(AddressAttribute::Local(ip));
+        if ip.is_ipv4() {
+            message.header.family = AddressFamily::Inet;
+            message.attributes.push(AddressAttribute::Address(ip));
+        } else {
+            message.header.family = AddressFamily::Inet6;
+            message.header.flags = AddressHeaderFlags::Nodad;
+        }
         Ok(message)
     }
 }

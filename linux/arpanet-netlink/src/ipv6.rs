@@ -125,10 +125,7 @@ impl Netlink {
     /// # Errors
     /// [`arpanet_core::ErrorKind::NotFound`] if the link does not exist.
     pub async fn add_ipv6_address(&self, link: &str, address: Ipv6Net) -> Result<()> {
-        let message = self.ipv6_address_message(link, address).await?;
-        let result = self.replace(RouteNetlinkMessage::NewAddress(message)).await;
-        let message = format!("the address {address} can't be added to the link {link}");
-        result.context("add an address", message)
+        self.add_ip_address(link, address.into()).await
     }
 
     /// Removes an IPv6 address from a link. Succeeds if the link does not have the address.
@@ -136,21 +133,7 @@ impl Netlink {
     /// # Errors
     /// [`arpanet_core::ErrorKind::NotFound`] if the link does not exist.
     pub async fn delete_ipv6_address(&self, link: &str, address: Ipv6Net) -> Result<()> {
-        let message = self.ipv6_address_message(link, address).await?;
-        let result = self.delete(RouteNetlinkMessage::DelAddress(message)).await;
-        let message = format!("the address {address} can't be removed from the link {link}");
-        result.context("delete an address", message)
-    }
-
-    async fn ipv6_address_message(&self, link: &str, address: Ipv6Net) -> Result<AddressMessage> {
-        let mut message = AddressMessage::default();
-        message.header.family = AddressFamily::Inet6;
-        message.header.prefix_len = address.prefix_len();
-        message.header.flags = AddressHeaderFlags::Nodad;
-        message.header.index = self.require_link(link).await?.index;
-        let ip = address.addr().into();
-        message.attributes.push(AddressAttribute::Local(ip));
-        Ok(message)
+        self.delete_ip_address(link, address.into()).await
     }
 
     /// Adds or replaces an IPv6 route of the main table. Without a next hop, the destination is directly on the link.

@@ -8,7 +8,7 @@ use rtnetlink::packet_route::neighbour::{
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use crate::error::system_error;
+use crate::error::IoContext;
 use crate::{MacAddr, Netlink};
 
 impl Netlink {
@@ -34,10 +34,8 @@ impl Netlink {
             ];
             let message = RouteNetlinkMessage::NewNeighbour(message);
             let result = self.replace(message).await;
-            result.map_err(|error| {
-                let failure = format!("can't set the neighbour {ip} on the link {link}");
-                system_error("set a neighbour", failure, error)
-            })?;
+            let failure = format!("can't set the neighbour {ip} on the link {link}");
+            result.context("set a neighbour", failure)?;
         }
         Ok(())
     }

@@ -51,7 +51,7 @@ const TCP_LISTEN: &str = "0A";
 /// ```
 #[must_use]
 pub fn process_using_port(transport: TransportProtocol, port: u16) -> Option<String> {
-    describe_socket_owner(find_socket(transport, port, |_| true)?)
+    find_process(transport, port, |_| true)
 }
 
 /// Finds the process that prevents others from binding to an address: it uses the same address, or the port at all addresses.
@@ -64,7 +64,7 @@ pub fn process_using_address(
     let exact = format!("{:08X}", u32::from_ne_bytes(address.ip().octets()));
     let blocks_address =
         |address: &str| address == exact || address.bytes().all(|digit| digit == b'0');
-    describe_socket_owner(find_socket(transport, address.port(), blocks_address)?)
+    find_process(transport, address.port(), blocks_address)
 }
 
 /// Same as [`process_using_address`], for IPv6.
@@ -75,37 +75,32 @@ pub fn process_using_ipv6_address(
 ) -> Option<String> {
     let (exact, any) = (format_address(address.into(), true), "0".repeat(32));
     let blocks_address = |address: &str| address == any || address == &exact[..any.len()];
-    describe_socket_owner(find_socket(transport, address.port(), blocks_address)?)
+    find_process(transport, address.port(), blocks_address)
 }
 
-/// Finds the inode of a socket with this port whose address, as written in `/proc/net`, satisfies the predicate.
-fn find_socket(
+/// Describes the owner of a socket with this port whose address, as written in `/proc/net`, satisfies the predicate.
+fn find_process(
     transport: TransportProtocol,
     port: u16,
     matches_address: impl Fn(&str) -> bool,
 ) -> Option<String> {
-    ["", "6"].iter().find_map(|version| {
+    let inode = ["", "6"].iter().find_map(|version| {
         let table = format!("/proc/thread-self/net/{transport}{version}");
         let table = std::fs::read_to_string(table).ok()?;
         parse_socket_inode(&table, transport, port, &matches_address)
-    })
-}
-
-fn describe_socket_owner(inode: String) -> Option<String> {
+    })?;
     let socket = PathBuf::from(format!("socket:[{inode}]"));
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut processes = processes.filter_map(|process| {
         let pid: u32 = process.file_name().to_str()?.parse().ok()?;
         Some((pid, process.path()))
     });
-    let owner = processes.find(|(_, process)| has_socket_open(process, &socket));
-    Some(owner.map_or_else(
-        || "a process that is not visible from here".to_owned(),
-        |(pid, process)| {
-            let name = std::fs::read_to_string(process.join("comm")).unwrap_or_default();
-            format!("{} (process {pid})", name.trim())
-        },
-    ))
+    let Some((pid, process)) = processes.find(|(_, process)| has_socket_open(process, &socket))
+    else {
+        return Some("a process that is not visible from here".to_owned());
+    };
+    let name = std::fs::read_to_string(process.join("comm")).unwrap_or_default();
+    Some(format!("{} (process {pid})", name.trim()))
 }
 
 /// Finds a socket's inode in a table of `/proc/net`.

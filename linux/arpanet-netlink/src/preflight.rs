@@ -60,25 +60,28 @@ pub enum ConflictingResource {
     },
 }
 
+impl ConflictingResource {
+    /// Describes the resource without an article, as in `route to 10.1.1.0/24 via eth0`.
+    fn description(&self) -> String {
+        match self {
+            Self::Address { link, address } => format!("address {address} on {link}"),
+            Self::Route { link, destination } => match link {
+                Some(link) => format!("route to {destination} via {link}"),
+                None => format!("route to {destination}"),
+            },
+            Self::Resolver(ip) => format!("DNS server {ip}"),
+            Self::Gateway(ip) => format!("gateway {ip}"),
+            Self::Peer { ip, .. } => format!("host address {ip}"),
+        }
+    }
+}
+
 impl fmt::Display for AddressConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let resource = self.resource.description();
         match &self.resource {
-            ConflictingResource::Address { link, address } => {
-                write!(f, "this host's address {address} on {link}")?
-            }
-            ConflictingResource::Route {
-                link: Some(link),
-                destination,
-            } => write!(f, "this host's route to {destination} via {link}")?,
-            ConflictingResource::Route {
-                link: None,
-                destination,
-            } => write!(f, "this host's route to {destination}")?,
-            ConflictingResource::Resolver(ip) => write!(f, "this host's DNS server {ip}")?,
-            ConflictingResource::Gateway(ip) => write!(f, "this host's gateway {ip}")?,
-            ConflictingResource::Peer { node, ip } => {
-                write!(f, "the host address {ip} of node {node}")?
-            }
+            ConflictingResource::Peer { node, .. } => write!(f, "the {resource} of node {node}")?,
+            _ => write!(f, "this host's {resource}")?,
         }
         if let Some(table) = self.table {
             write!(f, " in table {table}")?;
@@ -207,22 +210,7 @@ impl HostDestination {
     /// Describes it, as in `the route to 10.1.1.0/24 via eth0`.
     #[must_use]
     pub fn description(&self) -> String {
-        match &self.resource {
-            ConflictingResource::Address { link, address } => {
-                format!("the address {address} on {link}")
-            }
-            ConflictingResource::Route {
-                link: Some(link),
-                destination,
-            } => format!("the route to {destination} via {link}"),
-            ConflictingResource::Route {
-                link: None,
-                destination,
-            } => format!("the route to {destination}"),
-            ConflictingResource::Resolver(ip) => format!("the DNS server {ip}"),
-            ConflictingResource::Gateway(ip) => format!("the gateway {ip}"),
-            ConflictingResource::Peer { ip, .. } => format!("the host address {ip}"),
-        }
+        format!("the {}", self.resource.description())
     }
 
     /// Returns the addresses.

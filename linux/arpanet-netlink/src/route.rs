@@ -202,30 +202,23 @@ impl Route {
         if self.onlink {
             header.flags |= RouteFlags::Onlink;
         }
-        let attributes = &mut message.attributes;
-        attributes.push(RouteAttribute::Table(self.table));
-        attributes.push(RouteAttribute::Destination(RouteAddress::Inet(
-            self.destination.network(),
-        )));
-        attributes.extend(
+        let destination = RouteAddress::Inet(self.destination.network());
+        let attributes = [
+            Some(RouteAttribute::Table(self.table)),
+            Some(RouteAttribute::Destination(destination)),
             self.via
                 .map(|ip| RouteAttribute::Gateway(RouteAddress::Inet(ip))),
-        );
-        attributes.extend(
             self.source
                 .map(|ip| RouteAttribute::PrefSource(RouteAddress::Inet(ip))),
-        );
-        if self.metric != 0 {
-            attributes.push(RouteAttribute::Priority(self.metric));
-        }
-        attributes.extend(
+            (self.metric != 0).then_some(RouteAttribute::Priority(self.metric)),
             self.mtu
                 .map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])),
-        );
+        ];
+        message.attributes.extend(attributes.into_iter().flatten());
         if let Some(name) = &self.link {
             let link = links.iter().find(|link| link.name == *name);
             let link = link.ok_or_else(|| std::io::Error::from_raw_os_error(libc::ENODEV))?;
-            attributes.push(RouteAttribute::Oif(link.index));
+            message.attributes.push(RouteAttribute::Oif(link.index));
         }
         Ok(message)
     }

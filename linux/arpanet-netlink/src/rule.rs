@@ -203,46 +203,33 @@ impl Rule {
         if self.inverted {
             header.flags |= RuleFlags::Invert;
         }
-        let attributes = &mut message.attributes;
-        attributes.push(RuleAttribute::Priority(self.priority));
-        attributes.push(RuleAttribute::Protocol(RouteProtocol::from(self.protocol)));
-        attributes.extend(
+        let ports = |(start, end)| RulePortRange { start, end };
+        let attributes = [
+            Some(RuleAttribute::Priority(self.priority)),
+            Some(RuleAttribute::Protocol(RouteProtocol::from(self.protocol))),
             self.from
                 .map(|net| RuleAttribute::Source(IpAddr::V4(net.network()))),
-        );
-        attributes.extend(
             self.to
                 .map(|net| RuleAttribute::Destination(IpAddr::V4(net.network()))),
-        );
-        attributes.extend(self.goto.map(RuleAttribute::Goto));
-        attributes.extend(self.iif.clone().map(RuleAttribute::Iifname));
-        attributes.extend(self.oif.clone().map(RuleAttribute::Oifname));
-        attributes.extend(
+            self.goto.map(RuleAttribute::Goto),
+            self.iif.clone().map(RuleAttribute::Iifname),
+            self.oif.clone().map(RuleAttribute::Oifname),
             self.ip_protocol
                 .map(|protocol| RuleAttribute::IpProtocol(protocol.into())),
-        );
-        attributes.extend(
             self.source_ports
-                .map(|(start, end)| RuleAttribute::SourcePortRange(RulePortRange { start, end })),
-        );
-        attributes.extend(
-            self.destination_ports.map(|(start, end)| {
-                RuleAttribute::DestinationPortRange(RulePortRange { start, end })
-            }),
-        );
-        attributes.extend(
+                .map(|range| RuleAttribute::SourcePortRange(ports(range))),
+            self.destination_ports
+                .map(|range| RuleAttribute::DestinationPortRange(ports(range))),
             self.uids
                 .map(|(start, end)| RuleAttribute::UidRange(RuleUidRange { start, end })),
-        );
-        attributes.extend(
             self.suppress_prefixlength
                 .map(RuleAttribute::SuppressPrefixLen),
-        );
-        if let Some((mark, mask)) = self.fwmark {
-            attributes.extend([RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mask)]);
-        }
+            self.fwmark.map(|(mark, _)| RuleAttribute::FwMark(mark)),
+            self.fwmark.map(|(_, mask)| RuleAttribute::FwMask(mask)),
+        ];
+        message.attributes.extend(attributes.into_iter().flatten());
         if let RuleAction::Lookup(table) = self.action {
-            attributes.push(RuleAttribute::Table(table));
+            message.attributes.push(RuleAttribute::Table(table));
         }
         message
     }

@@ -59,12 +59,10 @@ pub(crate) fn format_address(address: SocketAddr, is_ipv6_table: bool) -> String
         IpAddr::V4(ip) => ip.to_ipv6_mapped().octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     };
-    let words = bytes.chunks_exact(4).map(|word| {
-        format!(
-            "{:08X}",
-            u32::from_ne_bytes([word[0], word[1], word[2], word[3]])
-        )
-    });
+    let (words, _) = bytes.as_chunks::<4>();
+    let words = words
+        .iter()
+        .map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
     format!("{}:{:04X}", words.collect::<String>(), address.port())
 }
 

@@ -4,10 +4,9 @@ use std::io;
 use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use rtnetlink::packet_core::NlasIterator;
-
 use crate::TransportProtocol;
 use crate::listeners::{TCP_ESTABLISHED, dump};
+use crate::netfilter::find;
 
 /// The attribute with a `struct tcp_info`.
 const INET_DIAG_INFO: u16 = 2;
@@ -55,9 +54,7 @@ pub fn tcp_traffic() -> io::Result<Vec<TcpTraffic>> {
 }
 
 fn parse((local, remote): (SocketAddrV4, SocketAddrV4), attributes: &[u8]) -> Option<TcpTraffic> {
-    let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
-    let attribute = attributes.find(|attribute| attribute.kind() == INET_DIAG_INFO)?;
-    let info = attribute.value();
+    let info = find(attributes, &[INET_DIAG_INFO])?;
     let bytes = |offset: usize| Some(u64::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
     let age = |offset: usize| {
         let millis = u32::from_ne_bytes(*info.get(offset..)?.first_chunk()?);

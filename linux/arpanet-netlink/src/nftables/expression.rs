@@ -111,26 +111,30 @@ pub(super) struct Expressions(pub(super) Attributes);
 impl Expressions {
     pub(super) fn statement(self, statement: &Statement) -> Self {
         match statement {
-            Statement::Source(range) => self.address_in(12, range),
-            Statement::Destination(range) => self.address_in(16, range),
-            Statement::SourceInSet => self.address_in_set(12),
-            Statement::DestinationInSet => self.address_in_set(16),
-            Statement::SourcePort(protocol, port) => self.port_in(*protocol, 0, &(*port..=*port)),
-            Statement::DestinationPort(protocol, ports) => self.port_in(*protocol, 2, ports),
+            Statement::Source(range) => self.address_in(Field::Source, range),
+            Statement::Destination(range) => self.address_in(Field::Destination, range),
+            Statement::SourceInSet => self.address_in_set(Field::Source),
+            Statement::DestinationInSet => self.address_in_set(Field::Destination),
+            Statement::SourcePort(protocol, port) => self
+                .has_protocol(*protocol)
+                .field_equals(Field::SourcePort, &port.to_be_bytes()),
+            Statement::DestinationPort(protocol, ports) => self
+                .has_protocol(*protocol)
+                .read(Field::DestinationPort, REGISTER)
+                .between(&ports.start().to_be_bytes(), &ports.end().to_be_bytes()),
             Statement::InputLink(name) => self.has_text(libc::NFT_META_IIFNAME, name),
             Statement::OutputLink(name) => self.has_text(libc::NFT_META_OIFNAME, name),
             Statement::OutputLinkKind(kind) => self.has_text(NFT_META_OIFKIND, kind),
-            Statement::PacketMark(mark) => self
-                .load("meta", libc::NFT_META_MARK)
-                .equals(&mark.to_ne_bytes()),
+            Statement::PacketMark(mark) => {
+                self.field_equals(Field::PacketMark, &mark.to_ne_bytes())
+            }
             Statement::WasRedirected => self
-                .load("ct", libc::NFT_CT_DIRECTION)
-                .equals(&[IP_CT_DIR_ORIGINAL])
-                .load("ct", libc::NFT_CT_STATUS)
+                .field_equals(Field::ConnectionDirection, &[IP_CT_DIR_ORIGINAL])
+                .read(Field::ConnectionStatus, REGISTER)
                 .has_bits(IPS_DST_NAT),
-            Statement::ConnectionMark(mark) => self
-                .load("ct", libc::NFT_CT_MARK)
-                .equals(&mark.to_ne_bytes()),
+            Statement::ConnectionMark(mark) => {
+                self.field_equals(Field::ConnectionMark, &mark.to_ne_bytes())
+            }
             Statement::SetConnectionMark(mark) => self
                 .load_value(REGISTER, &mark.to_ne_bytes())
                 .store(Field::ConnectionMark),
@@ -293,8 +297,11 @@ impl Expressions {
     }
 
     fn has_protocol(self, protocol: TransportProtocol) -> Self {
-        self.read(Field::Protocol, REGISTER)
-            .equals(&[protocol.number()])
+        self.field_equals(Field::Protocol, &[protocol.number()])
+    }
+
+    fn field_equals(self, field: Field, value: &[u8]) -> Self {
+        self.read(field, REGISTER).equals(value)
     }
 
     /// `NFTA_IMMEDIATE_{DREG,DATA}` with `NFTA_DATA_VERDICT` and `NFTA_VERDICT_CODE`
@@ -310,17 +317,6 @@ impl Expressions {
             self.0
                 .nested(1, &attributes().text(1, name).nested(2, data)),
         )
-    }
-
-    /// `NFTA_{META,CT}_{DREG,KEY}`
-    fn load(self, name: &str, key: i32) -> Self {
-        self.push(name, &attributes().number(1, REGISTER).number(2, key))
-    }
-
-    /// `NFTA_PAYLOAD_{DREG,BASE,OFFSET,LEN}`
-    fn load_payload(self, header: i32, offset: i32, length: i32) -> Self {
-        let source = attributes().number(1, REGISTER).number(2, header);
-        self.push("payload", &source.number(3, offset).number(4, length))
     }
 
     /// `NFTA_IMMEDIATE_{DREG,DATA}`
@@ -350,33 +346,18 @@ impl Expressions {
         }
     }
 
-    /// Compares the address at this offset of the IP header.
-    fn address_in(self, offset: i32, range: &RangeInclusive<Ipv4Addr>) -> Self {
-        self.load_payload(libc::NFT_PAYLOAD_NETWORK_HEADER, offset, 4)
+    fn address_in(self, field: Field, range: &RangeInclusive<Ipv4Addr>) -> Self {
+        self.read(field, REGISTER)
             .between(&range.start().octets(), &range.end().octets())
     }
 
-    /// Looks up the address at this offset of the IP header.
-    fn address_in_set(self, offset: i32) -> Self {
-        self.load_payload(libc::NFT_PAYLOAD_NETWORK_HEADER, offset, 4)
-            .push("lookup", &in_set(SET_NAME))
+    fn address_in_set(self, field: Field) -> Self {
+        self.read(field, REGISTER).push("lookup", &in_set(SET_NAME))
     }
 
-    /// Compares the port at this offset of the transport header.
-    fn port_in(
-        self,
-        protocol: TransportProtocol,
-        offset: i32,
-        ports: &RangeInclusive<u16>,
-    ) -> Self {
-        self.has_protocol(protocol)
-            .load_payload(libc::NFT_PAYLOAD_TRANSPORT_HEADER, offset, 2)
-            .between(&ports.start().to_be_bytes(), &ports.end().to_be_bytes())
-    }
-
-    /// Compares the name or kind of a link.
+    /// Compares the name or kind of a link. `NFTA_META_{DREG,KEY}`
     fn has_text(self, key: i32, text: &str) -> Self {
-        self.load("meta", key)
+        self.push("meta", &attributes().number(1, REGISTER).number(2, key))
             .equals(format!("{text}\0").as_bytes())
     }
 

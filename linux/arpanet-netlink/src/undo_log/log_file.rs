@@ -11,6 +11,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use arpanet_core::{ErrorKind, Result};
+use arpanet_util::file::sync_parent;
 use arpanet_util::input::{self, MAX_STATE_BYTES};
 use arpanet_util::state_format::{NEWER_FORMAT_HINT, check_version};
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
@@ -63,7 +64,7 @@ impl LogFile {
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(parent_directory(path))
+            .create(path.parent().unwrap_or(Path::new(".")))
             .map_err(failed)?;
         let file = OpenOptions::new()
             .read(true)
@@ -148,7 +149,7 @@ impl LogFile {
     fn sync(&mut self) -> io::Result<()> {
         self.file.sync_data()?;
         if !self.is_directory_synced {
-            File::open(parent_directory(&self.path))?.sync_all()?;
+            sync_parent(&self.path)?;
             self.is_directory_synced = true;
         }
         #[cfg(test)]
@@ -191,11 +192,6 @@ pub(super) fn check_format(path: &Path, bytes: &[u8]) -> Result<()> {
         backend_error("read the undo log", ErrorKind::Incompatible, message)
             .with_hint(NEWER_FORMAT_HINT)
     })
-}
-
-fn parent_directory(path: &Path) -> &Path {
-    let parent = path.parent().filter(|parent| *parent != Path::new(""));
-    parent.unwrap_or(Path::new("."))
 }
 
 /// Returns the records that are not undone, and the length of all complete lines.

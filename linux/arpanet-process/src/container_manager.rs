@@ -55,7 +55,7 @@ pub(crate) struct ContainerManager {
     config: ProcessConfig,
     containers: Mutex<BTreeMap<ContainerName, Arc<ManagedContainer>>>,
     pub(crate) container_locks: KeyedMutex,
-    hub: ContainerHub,
+    pub(crate) hub: ContainerHub,
     /// `None` after [`close`](Self::close).
     lock: Mutex<Option<Flock<File>>>,
 }
@@ -124,10 +124,6 @@ impl ContainerManager {
         self.containers().get(name).cloned().ok_or_else(|| {
             backend_error(ErrorKind::NotFound, format!("there is no container {name}"))
         })
-    }
-
-    pub(crate) const fn hub(&self) -> &ContainerHub {
-        &self.hub
     }
 
     /// Creates a container. The caller must have locked it.

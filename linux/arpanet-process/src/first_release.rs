@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use arpanet_core::runtime::ContainerSpec;
 use arpanet_core::{ErrorKind, Result};
 use arpanet_util::process::ProcessIdentity;
-use serde::de::{Error, IntoDeserializer};
+use serde::de::value::StrDeserializer;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
@@ -100,16 +100,13 @@ pub(crate) fn identity<'de, D: Deserializer<'de>>(
 pub(crate) fn error_kind<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<ErrorKind, D::Error> {
-    fn current<E: Error>(name: &str) -> Result<ErrorKind, E> {
-        ErrorKind::deserialize(name.into_deserializer())
-    }
     match String::deserialize(deserializer)?.as_str() {
         "InvalidInput" => Ok(ErrorKind::InvalidInput),
         "Exhausted" => Ok(ErrorKind::Exhausted),
         "PermissionDenied" => Ok(ErrorKind::PermissionDenied),
         "Unavailable" => Ok(ErrorKind::Unavailable),
         "Taken" => Ok(ErrorKind::AlreadyExists),
-        name => current(name),
+        name => ErrorKind::deserialize(StrDeserializer::<D::Error>::new(name)),
     }
 }
 

@@ -115,7 +115,7 @@ impl Runtime for ProcessRuntime {
     }
 
     async fn watch(&self) -> Result<Watch<ContainerName, Container>> {
-        Ok(self.manager.hub().watch())
+        Ok(self.manager.hub.watch())
     }
 
     async fn logs(

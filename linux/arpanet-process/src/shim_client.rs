@@ -138,19 +138,12 @@ pub(crate) async fn subscribe(
 
 /// Stops the container and its shim by force. The returned lock prevents new shims from starting.
 pub(crate) async fn kill_shim(state_dir: &StateDir) -> Result<Option<Flock<File>>> {
-    match request::<ShimResponse>(state_dir, &ShimRequest::Kill, EXIT_TIMEOUT).await {
-        Ok(_) => wait_for_shim_exit(state_dir, EXIT_TIMEOUT).await,
+    let kill_time = match request::<ShimResponse>(state_dir, &ShimRequest::Kill, EXIT_TIMEOUT).await
+    {
+        Ok(_) => Instant::now() + EXIT_TIMEOUT,
         // The shim does not respond.
-        Err(_) => wait_for_shim_exit(state_dir, Duration::ZERO).await,
-    }
-}
-
-/// Waits for the shim's exit, and kills it after the timeout. Returns a lock against new shims.
-async fn wait_for_shim_exit(
-    state_dir: &StateDir,
-    max_duration: Duration,
-) -> Result<Option<Flock<File>>> {
-    let kill_time = Instant::now() + max_duration;
+        Err(_) => Instant::now(),
+    };
     let deadline = kill_time + EXIT_TIMEOUT;
     loop {
         match state_dir

@@ -159,10 +159,7 @@ impl StateDir {
     /// Reads the current labels. Returns `None` if they were never changed after the creation.
     pub(crate) fn read_labels(&self) -> Result<Option<BTreeMap<String, String>>> {
         let path = self.path.join("labels.json");
-        match path.exists() {
-            true => read_json(&path).map(Some),
-            false => Ok(None),
-        }
+        path.exists().then(|| read_json(&path)).transpose()
     }
 
     /// Replaces the labels atomically.

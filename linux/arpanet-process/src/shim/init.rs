@@ -88,7 +88,7 @@ impl<'a> InitProcess<'a> {
     }
 
     fn run(mut self) -> io::Result<()> {
-        self.send_event(&InitEvent::Ready)?;
+        write_event(self.control, &InitEvent::Ready)?;
         let mut commands = BufReader::new(self.control);
         loop {
             let mut fds = vec![
@@ -134,9 +134,11 @@ impl<'a> InitProcess<'a> {
             InitCommand::Start => match self.start() {
                 Ok(pid) => {
                     self.command = Some(pid);
-                    self.send_event(&InitEvent::Started)
+                    write_event(self.control, &InitEvent::Started)
                 }
-                Err((code, message)) => self.send_event(&InitEvent::StartFailed { code, message }),
+                Err((code, message)) => {
+                    write_event(self.control, &InitEvent::StartFailed { code, message })
+                }
             },
             InitCommand::Terminate => {
                 if let Some(command) = self.command {
@@ -173,13 +175,9 @@ impl<'a> InitProcess<'a> {
             if status.pid() == self.command {
                 self.command = None;
                 kill_all();
-                self.send_event(&InitEvent::Exited { code })?;
+                write_event(self.control, &InitEvent::Exited { code })?;
             }
         }
-    }
-
-    fn send_event(&mut self, event: &InitEvent) -> io::Result<()> {
-        write_event(self.control, event)
     }
 }
 

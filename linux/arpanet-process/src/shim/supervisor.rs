@@ -159,7 +159,7 @@ impl Supervisor {
                 let error = ShimError::new(ErrorKind::Unavailable, "the container is exiting");
                 let _ = responder.send(Err(error));
             }
-            (SupervisorCommand::Stop(_), Phase::Ready) => {}
+            (SupervisorCommand::Stop(_), Phase::Ready | Phase::Exiting) => {}
             (SupervisorCommand::Stop(grace), Phase::Starting | Phase::Running) => {
                 let is_first = !std::mem::replace(&mut self.stopping, true);
                 if is_first {
@@ -171,7 +171,6 @@ impl Supervisor {
                 self.stopping = true;
                 self.end_init();
             }
-            (SupervisorCommand::Stop(_), Phase::Exiting) => {}
             (SupervisorCommand::Kill, _) => {
                 self.stopping = true;
                 self.removing = true;

@@ -3,14 +3,14 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arpanet_core::task::spawn_boxed;
+use arpanet_core::task::JoinSetExt;
 use arpanet_netlink::{ChangeMonitor, is_docker_veth};
 use futures_util::future::OptionFuture;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::container_links::is_container_link;
-use crate::lost_addresses;
+use crate::lost_addresses::{probe_after_changes, watch_nodes};
 use crate::path_mtu::probe_paths;
 use crate::peer_monitor::PING_INTERVAL;
 use crate::transport::RunningTransport;
@@ -22,40 +22,16 @@ const STALE_ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_REPAIR_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The tasks of a running transport. Dropping them aborts them.
-#[derive(Debug)]
-pub(crate) struct BackgroundTasks(Vec<JoinHandle<()>>);
-
-impl BackgroundTasks {
-    pub(crate) fn spawn<S: RunningTransport>(transport: &Arc<S>) -> Self {
-        Self(vec![
-            spawn_boxed(run_maintenance(Arc::downgrade(transport))),
-            spawn_boxed(delete_stale_routes(Arc::downgrade(transport))),
-            spawn_boxed(repair_host(Arc::downgrade(transport))),
-            spawn_boxed(probe_paths(Arc::downgrade(transport))),
-            spawn_boxed(lost_addresses::watch_nodes(Arc::downgrade(transport))),
-            spawn_boxed(lost_addresses::probe_after_changes(Arc::downgrade(
-                transport,
-            ))),
-        ])
-    }
-
-    /// Aborts the tasks and waits until they have ended, so that they cannot interfere with later changes.
-    pub(crate) async fn stop(&mut self) {
-        while let Some(task) = self.0.last_mut() {
-            task.abort();
-            let _ = task.await;
-            self.0.pop();
-        }
-    }
-}
-
-impl Drop for BackgroundTasks {
-    fn drop(&mut self) {
-        for task in &self.0 {
-            task.abort();
-        }
-    }
+/// Starts the tasks of a running transport. Dropping the set aborts them.
+pub(crate) fn spawn<S: RunningTransport>(transport: &Arc<S>) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn_boxed(run_maintenance(Arc::downgrade(transport)));
+    tasks.spawn_boxed(delete_stale_routes(Arc::downgrade(transport)));
+    tasks.spawn_boxed(repair_host(Arc::downgrade(transport)));
+    tasks.spawn_boxed(probe_paths(Arc::downgrade(transport)));
+    tasks.spawn_boxed(watch_nodes(Arc::downgrade(transport)));
+    tasks.spawn_boxed(probe_after_changes(Arc::downgrade(transport)));
+    tasks
 }
 
 async fn run_maintenance<S: RunningTransport>(transport: Weak<S>) {

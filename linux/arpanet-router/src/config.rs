@@ -7,9 +7,6 @@ use arpanet_core::AppNet;
 use arpanet_core::addr::UNDERLAY_PORT;
 use serde::{Deserialize, Serialize};
 
-/// Under `/run`, because a namespace does not survive a reboot.
-const DEFAULT_PIN: &str = "/run/arpanet2/router";
-
 /// Configuration of a host's router.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -41,8 +38,9 @@ pub struct RouterConfig {
     pub accepts_conflicts: bool,
 }
 
+/// Under `/run`, because a namespace does not survive a reboot.
 fn pin() -> PathBuf {
-    PathBuf::from(DEFAULT_PIN)
+    PathBuf::from("/run/arpanet2/router")
 }
 
 const fn port() -> u16 {

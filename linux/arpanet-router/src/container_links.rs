@@ -137,15 +137,15 @@ impl Router {
             container, addr, ..
         } = attachment;
         let address = container_address(self.node, *addr)?;
+        let ip = address.addr();
         let mut state = self.state.lock().await;
-        if let Some((_, owner)) = state.links.attached.iter().find(|(other, owner)| {
-            *owner != container
-                && container_address(self.node, **other)
-                    .is_ok_and(|other| other.addr() == address.addr())
-        }) {
+        let mut attached = state.links.attached.iter();
+        if let Some((_, owner)) =
+            attached.find(|(other, owner)| *owner != container && other.ip(self.node) == ip)
+        {
             return Err(Error::new(
                 ErrorKind::Conflict,
-                format!("{} is already attached to {owner}", address.addr()),
+                format!("{ip} is already attached to {owner}"),
             ));
         }
         let namespace = self.open_namespace(attachment)?;
@@ -319,7 +319,7 @@ impl Router {
         .await?;
         let mut routes = vec![routing_policy::route_to_container(&name, ip)];
         if matches!(attachment.addr, AttachAddr::Application(addr) if addr.net().is_none()) {
-            routes.push(routing_policy::in_flat_table(routes[0].clone()));
+            routes.push(routes[0].clone().table(routing_policy::TABLE_FLAT));
         }
         self.router_net.set_routes(&routes).await?;
         // The alias comes last: it marks the link as complete.
@@ -333,9 +333,7 @@ impl Router {
     pub async fn detach(&self, container: &ContainerName, addr: AttachAddr) -> Result<()> {
         let mut state = self.state.lock().await;
         let ip = container_address(self.node, addr)?.addr();
-        let is_same = |other: &AttachAddr| {
-            container_address(self.node, *other).is_ok_and(|other| other.addr() == ip)
-        };
+        let is_same = |other: &AttachAddr| other.ip(self.node) == ip;
         let owner = state
             .links
             .attached

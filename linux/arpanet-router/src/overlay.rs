@@ -19,10 +19,10 @@ use arpanet_core::{
 use arpanet_macros::async_impl;
 use arpanet_netlink::{Namespace, UndoLog};
 use tokio::sync::Mutex;
+use tokio::task::JoinSet;
 
-use crate::background_tasks::BackgroundTasks;
 use crate::transport::{LaunchContext, PacketTransport, RunningTransport};
-use crate::{HOST_LINK, RouterProber, undo_host_changes};
+use crate::{HOST_LINK, RouterProber, background_tasks, undo_host_changes};
 
 /// An overlay network that combines a [`PacketTransport`] with a [`Router`](crate::Router) on each host.
 ///
@@ -41,7 +41,7 @@ pub struct RoutedOverlay<P: PacketTransport> {
 #[derive(Debug)]
 struct RunningOverlay<S> {
     transport: Arc<S>,
-    tasks: BackgroundTasks,
+    tasks: JoinSet<()>,
     /// Whether a stop has begun. If that call was cancelled, the next one completes it.
     is_stopping: bool,
 }
@@ -49,7 +49,8 @@ struct RunningOverlay<S> {
 impl<S: RunningTransport> RunningOverlay<S> {
     async fn stop_transport(&mut self) -> Result<()> {
         self.is_stopping = true;
-        self.tasks.stop().await;
+        // Waits until the tasks have ended, so that they cannot interfere with later changes.
+        self.tasks.shutdown().await;
         // No process would end the resets when a node returns.
         self.transport
             .router()
@@ -68,8 +69,7 @@ impl<P: PacketTransport> RoutedOverlay<P> {
     /// # Errors
     /// [`ErrorKind::InvalidInput`] for an invalid configuration, and I/O errors if `/proc` is not mounted.
     pub fn new(config: P::Config) -> Result<Self> {
-        let host = Namespace::current()?;
-        Ok(Self::from_parts(P::new(config, &host)?, host))
+        Self::with_transport(P::new(config, &Namespace::current()?)?)
     }
 
     /// Creates an overlay with an existing transport.
@@ -77,16 +77,12 @@ impl<P: PacketTransport> RoutedOverlay<P> {
     /// # Errors
     /// I/O errors if `/proc` is not mounted.
     pub fn with_transport(transport: P) -> Result<Self> {
-        Ok(Self::from_parts(transport, Namespace::current()?))
-    }
-
-    fn from_parts(transport: P, host: Namespace) -> Self {
-        Self {
+        Ok(Self {
             transport,
-            host,
+            host: Namespace::current()?,
             undo_log: Mutex::default(),
             running: Mutex::default(),
-        }
+        })
     }
 
     /// Returns the packet transport.
@@ -243,7 +239,7 @@ impl<P: PacketTransport> RoutedOverlay<P> {
         let transport = Arc::new(self.launch_transport(membership).await?);
         let announcement = transport.announcement();
         *slot = Some(RunningOverlay {
-            tasks: BackgroundTasks::spawn(&transport),
+            tasks: background_tasks::spawn(&transport),
             transport,
             is_stopping: false,
         });

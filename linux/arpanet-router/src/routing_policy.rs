@@ -32,10 +32,6 @@ pub(crate) const fn prohibit(priority: u32) -> Rule {
     Rule::new(priority, RuleAction::Prohibit)
 }
 
-fn host_prefix(ip: Ipv4Addr) -> Ipv4Net {
-    Ipv4Net::from(ip)
-}
-
 /// Derives a locally administered MAC address from an overlay address.
 pub(crate) fn mac_address_for(ip: Ipv4Addr) -> MacAddr {
     let [a, b, c, d] = ip.octets();
@@ -64,12 +60,12 @@ pub(crate) const DISABLE_IPV6_SYSCTLS: &[(&str, &str)] = &[
 
 /// Returns the router's own addresses, on its link `lo`.
 pub(crate) fn router_addresses(node: NodeAddr) -> [Ipv4Net; 3] {
-    [ROUTER_ADDRESS, node.docker(), node.discovery()].map(host_prefix)
+    [ROUTER_ADDRESS, node.docker(), node.discovery()].map(Ipv4Net::from)
 }
 
 /// Returns the router's permanent rules.
 pub(crate) fn static_rules() -> Vec<Rule> {
-    let mut rules = vec![lookup(50, TABLE_LOCAL).to(host_prefix(ROUTER_ADDRESS))];
+    let mut rules = vec![lookup(50, TABLE_LOCAL).to(Ipv4Net::from(ROUTER_ADDRESS))];
     rules.extend(application_range().map(|range| prohibit(200).from(range)));
     rules.push(lookup(300, TABLE_LOCAL));
     // The remaining sources are hosts, system subnets and plugins. They may reach flat addresses, but no networks.
@@ -101,7 +97,7 @@ pub(crate) fn dynamic_rules(
         .filter(|subnet| !enabled.contains(subnet))
         .map(|subnet| disabling_rule(node, subnet));
     let flat = flat.iter().flat_map(|ip| {
-        let from = |priority, table| lookup(priority, table).from(host_prefix(*ip));
+        let from = |priority, table| lookup(priority, table).from(Ipv4Net::from(*ip));
         [
             from(PRIORITY_FLAT, TABLE_FLAT),
             from(PRIORITY_FLAT + 1, TABLE_LOCAL),
@@ -120,7 +116,7 @@ pub(crate) fn dynamic_rules(
 const OPTIONAL_SUBNETS: [SystemSubnet; 2] = [SystemSubnet::Docker, SystemSubnet::Discovery];
 
 fn disabling_rule(node: NodeAddr, subnet: SystemSubnet) -> Rule {
-    prohibit(PRIORITY_DISABLED_ADDRESS).to(host_prefix(node.in_subnet(subnet)))
+    prohibit(PRIORITY_DISABLED_ADDRESS).to(Ipv4Net::from(node.in_subnet(subnet)))
 }
 
 /// Returns the enabled subnets for which [`dynamic_rules`] has made these rules.
@@ -139,14 +135,10 @@ pub(crate) const fn is_dynamic_rule(rule: &Rule) -> bool {
     ) || (rule.priority >= PRIORITY_FLAT && rule.priority <= PRIORITY_FLAT + 2)
 }
 
-/// Returns the addresses that a node always has.
-pub(crate) fn node_addresses(node: NodeAddr) -> impl Iterator<Item = Ipv4Addr> {
-    SystemSubnet::all().map(move |subnet| node.in_subnet(subnet))
-}
-
 /// Returns the addresses that are routed to a peer, and that it may use as sources.
 pub(crate) fn peer_addresses(node: NodeAddr, allowed_ips: &[AppAddr]) -> BTreeSet<Ipv4Addr> {
-    node_addresses(node)
+    SystemSubnet::all()
+        .map(|subnet| node.in_subnet(subnet))
         .chain(allowed_ips.iter().map(|addr| addr.ip()))
         .collect()
 }
@@ -165,7 +157,7 @@ pub(crate) fn route_to_peer(
     peer: NodeAddr,
     ip: Ipv4Addr,
 ) -> Route {
-    let route = Route::new(host_prefix(ip))
+    let route = Route::new(Ipv4Net::from(ip))
         .link(&uplink.link)
         .source(local_node.docker())
         .metric(PEER_METRIC);
@@ -184,21 +176,16 @@ pub(crate) fn is_peer_route(uplink: &Uplink, route: &Route) -> bool {
 
 /// Returns the router's route to the host.
 pub(crate) fn route_to_host(node: NodeAddr) -> Route {
-    Route::new(host_prefix(node.overlay()))
+    Route::new(Ipv4Net::from(node.overlay()))
         .link(ROUTER_LINK)
         .source(node.docker())
 }
 
 /// Returns the router's route to a container.
 pub(crate) fn route_to_container(link: &str, ip: Ipv4Addr) -> Route {
-    Route::new(host_prefix(ip))
+    Route::new(Ipv4Net::from(ip))
         .link(link)
         .source(ROUTER_ADDRESS)
-}
-
-/// Moves a route to [`TABLE_FLAT`].
-pub(crate) const fn in_flat_table(route: Route) -> Route {
-    route.table(TABLE_FLAT)
 }
 
 /// Returns the items that have to be removed from `current`, and those that have to be added.
@@ -275,7 +262,7 @@ mod tests {
                 );
                 assert!(
                     is_peer_route(&uplink, &route)
-                        && !is_peer_route(&uplink, &in_flat_table(route))
+                        && !is_peer_route(&uplink, &route.table(TABLE_FLAT))
                 );
             }
         }

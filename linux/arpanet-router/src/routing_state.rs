@@ -110,7 +110,7 @@ impl RoutingState {
                     Some(self.route_to_peer(uplink, node, *peer, ip))
                 }
             })
-            .map(routing_policy::in_flat_table)
+            .map(|route| route.table(routing_policy::TABLE_FLAT))
             .collect()
     }
 }

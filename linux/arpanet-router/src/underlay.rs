@@ -1,6 +1,6 @@
 //! The network between hosts, without the overlay.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use arpanet_core::Result;
 use arpanet_netlink::Netlink;
@@ -20,10 +20,11 @@ const DEFAULT_MTU: u16 = 1500;
 pub async fn underlay_mtu(host: &Netlink, advertised: Option<SocketAddr>) -> Result<u16> {
     let snapshot = host.snapshot().await?;
     let advertised = advertised.map(|endpoint| endpoint.ip());
+    let advertised = advertised.filter(|ip| !ip.is_unspecified());
     let by_address = snapshot
         .addresses
         .iter()
-        .find(|address| Some(address.address.addr()) == advertised.filter(is_specific))
+        .find(|address| Some(address.address.addr()) == advertised)
         .map(|address| address.link.clone());
     let by_default = || {
         let routes = snapshot.routes.iter();
@@ -46,8 +47,4 @@ pub async fn underlay_mtu(host: &Netlink, advertised: Option<SocketAddr>) -> Res
     Ok(mtu
         .and_then(|mtu| u16::try_from(mtu).ok())
         .unwrap_or(DEFAULT_MTU))
-}
-
-const fn is_specific(ip: &IpAddr) -> bool {
-    !ip.is_unspecified()
 }

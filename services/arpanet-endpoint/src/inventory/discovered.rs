@@ -15,29 +15,8 @@ pub(super) struct Discovered {
     record_changes: Watch<(NodeAddr, RecordKey), Record>,
     pub(super) members: BTreeMap<NodeAddr, Member>,
     pub(super) records: BTreeMap<(NodeAddr, RecordKey), Record>,
-    /// The owner of this value resets the changes after it has handled them.
-    pub(super) changed: Changed,
-}
-
-/// The keys of the members and records that have changed.
-#[derive(Debug, Default)]
-pub(super) struct Changed {
-    pub(super) members: BTreeSet<NodeAddr>,
-    pub(super) records: BTreeMap<NodeAddr, BTreeSet<RecordKey>>,
-}
-
-impl Changed {
-    pub(super) fn is_empty(&self) -> bool {
-        self.members.is_empty() && self.records.is_empty()
-    }
-
-    pub(super) fn contains(&self, node: NodeAddr) -> bool {
-        self.members.contains(&node) || self.records.contains_key(&node)
-    }
-
-    pub(super) fn clear(&mut self) {
-        *self = Self::default();
-    }
+    /// The nodes whose membership or records have changed. The owner of this value clears the set after handling them.
+    pub(super) changed: BTreeSet<NodeAddr>,
 }
 
 impl Discovered {
@@ -51,7 +30,7 @@ impl Discovered {
             record_changes,
             members: BTreeMap::new(),
             records: BTreeMap::new(),
-            changed: Changed::default(),
+            changed: BTreeSet::new(),
         })
     }
 
@@ -62,11 +41,10 @@ impl Discovered {
         let (members, records) = (&mut self.members, &mut self.records);
         let changed = &mut self.changed;
         drain(&mut self.member_changes, members, waker, |node| {
-            changed.members.insert(*node);
+            changed.insert(*node);
         })?;
-        drain(&mut self.record_changes, records, waker, |(node, key)| {
-            let keys = changed.records.entry(*node).or_default();
-            keys.insert(key.clone());
+        drain(&mut self.record_changes, records, waker, |(node, _)| {
+            changed.insert(*node);
         })
     }
 

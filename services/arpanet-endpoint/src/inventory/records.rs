@@ -14,10 +14,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::docker::ContainerIdBuf;
-use crate::model::DesiredState;
 use crate::model::{
-    AnyContainer, ContainerSummary, EngineInfo, Inventory, UsedPath, Vanished, VolumeSummary,
-    stable_hash,
+    AnyContainer, ContainerSummary, DesiredState, EngineInfo, Inventory, UsedPath, Vanished,
+    VolumeSummary, stable_hash,
 };
 
 const INDEX_KEY: &str = "endpoint/index";
@@ -151,53 +150,9 @@ fn merge<'a>(stored: &'a Records, published: impl Fn(&str) -> Option<&'a str>) -
 
 /// Selects the records of one node, and [merges](merge) them with the `stored` ones.
 pub(super) fn of_node(node: NodeAddr, all: &Published, stored: &Records) -> Option<Records> {
-    merge(stored, |key| published_text(node, all, key))
-}
-
-fn published_text<'a>(node: NodeAddr, all: &'a Published, key: &str) -> Option<&'a str> {
-    str::from_utf8(&all.get(&(node, key.to_owned()))?.value).ok()
-}
-
-/// Returns the records with the `changed` keys, if all of them only replace `stored` lists of the [`VOLATILE_KINDS`].
-pub(super) fn replaced_lists(
-    node: NodeAddr,
-    all: &Published,
-    stored: &Records,
-    changed: &BTreeSet<RecordKey>,
-) -> Option<Records> {
-    if published_text(node, all, INDEX_KEY)? != stored.get(INDEX_KEY)? {
-        return None;
-    }
-    let replacement = |key: &RecordKey| {
-        let text = published_text(node, all, key)?;
-        (is_volatile(key) && stored.contains_key(key)).then(|| (key.clone(), text.to_owned()))
-    };
-    changed.iter().map(replacement).collect()
-}
-
-/// Updates an inventory, its records and its parsed lists with the [replaced lists](replaced_lists). Parses no other list of containers.
-pub(super) fn patch(
-    inventory: &mut Inventory,
-    records: &mut Records,
-    parsed: &mut ContainerLists,
-    replaced: Records,
-) {
-    let mut ids = BTreeSet::new();
-    for (key, text) in replaced {
-        if let Some(list) = parsed.get_mut(&key) {
-            let earlier = std::mem::replace(list, parse(&text));
-            ids.extend(earlier.iter().chain(&*list).map(|known| known.id.clone()));
-        }
-        records.insert(key, text);
-    }
-    for id in ids {
-        // A container can have moved to another list.
-        match parsed.values().flatten().rfind(|known| known.id == id) {
-            Some(known) => inventory.containers.insert(id, known.clone()),
-            None => inventory.containers.remove(&id),
-        };
-    }
-    inventory.kept_networks = items(records, "kept-networks").collect();
+    merge(stored, |key| {
+        str::from_utf8(&all.get(&(node, key.to_owned()))?.value).ok()
+    })
 }
 
 /// Returns the inventory that a node has published, without stored records.
@@ -331,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_patch_has_the_result_of_a_full_reading() {
+    fn a_reading_that_reuses_lists_has_the_result_of_a_full_one() {
         let list = |containers: &[(&str, &str)]| {
             let summary = |(id, name): &(&str, &str)| json!({"id": id, "name": name, "image": "web", "created": 0, "is_running": true, "labels": {}});
             json!(Vec::from_iter(containers.iter().map(summary))).to_string()
@@ -341,7 +296,7 @@ mod tests {
         let empty = [first, second, networks].map(|key| (key.clone(), String::new()));
         let (mut stored, mut parsed) =
             (encode(&inventory(1), &empty.into()), ContainerLists::new());
-        let mut patched = decode_with(&stored, &mut parsed);
+        decode_with(&stored, &mut parsed);
         for (key, text, count) in [
             (first, list(&[("1", "web"), ("2", "db")]), 2),
             (second, list(&[("2", "moved")]), 2),
@@ -349,39 +304,11 @@ mod tests {
             (networks, json!(["shop_default"]).to_string(), 2),
             (second, "invalid".to_owned(), 1),
         ] {
-            patch(
-                &mut patched,
-                &mut stored,
-                &mut parsed,
-                [(key.clone(), text)].into(),
-            );
-            assert_eq!(
-                (&patched, patched.containers.len()),
-                (&decode(&stored), count)
-            );
-        }
-    }
-
-    #[test]
-    fn only_volatile_lists_that_the_index_names_are_patched() {
-        let (node, mut keeping) = ("0.1".parse().unwrap(), inventory(1));
-        keeping.kept_networks.insert("shop_default".to_owned());
-        let stored = encode(&keeping, &Records::new());
-        let is_patched = |key: &str, missing: &str| {
-            let mut records = stored.clone();
-            records.insert(key.to_owned(), EMPTY_LIST.to_owned());
-            records.remove(missing);
-            let all = records
-                .into_iter()
-                .map(|(key, text)| ((node, key), Record::new(text.into())));
-            replaced_lists(node, &all.collect(), &stored, &[key.to_owned()].into()).is_some()
-        };
-        let [networks, volumes] =
-            ["kept-networks", "volumes"].map(|kind| lists(&stored, kind).next().unwrap().0);
-        assert!(is_patched(networks, ""));
-        assert!(!is_patched(networks, networks) && !is_patched(networks, INDEX_KEY));
-        for key in [volumes.as_str(), INDEX_KEY, "endpoint/containers/0/0"] {
-            assert!(!is_patched(key, ""), "{key}");
+            stored.insert(key.clone(), text);
+            parsed.remove(key);
+            let inventory = decode_with(&stored, &mut parsed);
+            assert_eq!(inventory, decode(&stored));
+            assert_eq!(inventory.containers.len(), count);
         }
     }
 

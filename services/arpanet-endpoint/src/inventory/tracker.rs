@@ -20,7 +20,7 @@ use super::discovered::Discovered;
 use super::node_files::{self, Backlog, Contents, NodeFiles};
 use super::records::{self, ContainerLists, Records};
 use super::{Inventories, StoredNode, vanished};
-use crate::model::{DesiredState, Inventory};
+use crate::model::{self, DesiredState, Inventory};
 use crate::transport::{Engine, Node, NodeSource, Nodes, Route};
 
 /// How often the roster is read while a node is away. Discovery reports no change when a stopped node is forgotten.
@@ -129,59 +129,16 @@ impl NodeSource for Mutex<Tracker> {
 }
 
 impl Tracker {
-    /// Calls [`update`](Self::update) with the current roster, unless a [patch](Self::try_patch) suffices.
+    /// Calls [`update`](Self::update) with the current roster.
     ///
     /// Returns false and does nothing if the roster is not available at once. This project's backends always have it.
     fn try_update(&mut self) -> bool {
-        if self.try_patch().is_some() {
-            return true;
-        }
         let discovery = self.inventories.site.cluster.discovery();
         let Some(roster) = discovery.roster().now_or_never() else {
             return false;
         };
         self.update(&roster.unwrap_or_default());
         true
-    }
-
-    /// Applies changes that only [replace lists](records::replaced_lists). Returns `None` and does nothing if there are others.
-    ///
-    /// Each node gets dozens of these changes from each deploy, so their cost must not include that of unchanged records.
-    fn try_patch(&mut self) -> Option<()> {
-        let (changed, published) = (&self.discovered.changed, &self.discovered.records);
-        if self.is_node_away || !changed.members.is_empty() {
-            return None;
-        }
-        let mut patches = BTreeMap::new();
-        for (address, keys) in &changed.records {
-            let stored = &self.seen.get(address)?.stored.records;
-            let replaced = records::replaced_lists(*address, published, stored, keys)?;
-            patches.insert(*address, replaced);
-        }
-        let mut nodes = Nodes::clone(&self.inventories.site.nodes.borrow());
-        for (address, replaced) in patches {
-            if let Some(seen) = self.seen.get_mut(&address)
-                && let Some(node) = nodes.by_address.get_mut(&address)
-            {
-                let earlier = Arc::clone(&seen.inventory);
-                let inventory = Arc::make_mut(&mut seen.inventory);
-                let stored = &mut seen.stored.records;
-                records::patch(inventory, stored, &mut seen.lists, replaced);
-                let is_urgent = node_files::is_urgent(&earlier, inventory);
-                node.inventory = Some(Arc::clone(&seen.inventory));
-                self.note_change(address, is_urgent);
-            }
-        }
-        self.finish_update(Arc::new(nodes));
-        Some(())
-    }
-
-    fn finish_update(&mut self, nodes: Arc<Nodes>) {
-        self.inventories.site.nodes.send_replace(nodes);
-        if std::mem::take(&mut self.has_major_change) || self.is_node_away {
-            self.inventories.major_changes.send_replace(());
-        }
-        self.discovered.changed.clear();
     }
 
     fn take_due_contents(&mut self) -> Contents {
@@ -207,7 +164,7 @@ impl Tracker {
             }
         }
         let earlier = Arc::clone(&site.nodes.borrow());
-        let (mut nodes, mut is_node_away) = (Nodes::default(), false);
+        let (mut nodes, mut is_node_away) = (model::Nodes::default(), false);
         for (address, name) in names {
             let is_up = self.discovered.is_up(address);
             is_node_away |= !is_up;
@@ -241,12 +198,16 @@ impl Tracker {
             nodes.by_address.insert(address, node);
         }
         self.has_major_change |= nodes.by_address.len() != earlier.by_address.len();
-        let nodes = Arc::new(nodes);
+        let nodes = Arc::new(Nodes::new(nodes));
         let former = self.former.iter();
         let former = former.map(|(address, node)| (*address, Arc::clone(&node.inventory)));
         *self.inventories.former.lock() = former.collect();
         self.is_node_away = is_node_away;
-        self.finish_update(Arc::clone(&nodes));
+        site.nodes.send_replace(Arc::clone(&nodes));
+        if std::mem::take(&mut self.has_major_change) || is_node_away {
+            self.inventories.major_changes.send_replace(());
+        }
+        self.discovered.changed.clear();
         for engine in earlier.engines() {
             if nodes.engine(engine.node).is_none() && engine.node != site.local.node {
                 engine.down.cancel();
@@ -263,7 +224,7 @@ impl Tracker {
         let seen = self.seen.get(&address);
         let earlier = seen.filter(|node| key.is_none() || node.stored.key == key);
         let earlier = earlier.map(|node| Arc::clone(&node.inventory));
-        if !self.discovered.changed.contains(address) && earlier.is_some() {
+        if !self.discovered.changed.contains(&address) && earlier.is_some() {
             return earlier;
         }
         let current = self.read_inventory(address, key, is_up);

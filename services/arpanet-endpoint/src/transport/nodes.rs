@@ -1,6 +1,5 @@
 //! The nodes of the cluster at one moment, and requests to all their engines.
 
-use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -21,22 +20,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) type Node = model::Node<Engine>;
 
 /// All members, with the connections to them.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, derive_more::Constructor, derive_more::Deref)]
 pub(crate) struct Nodes(model::Nodes<Engine>);
-
-impl Deref for Nodes {
-    type Target = model::Nodes<Engine>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.0
-    }
-}
-
-impl DerefMut for Nodes {
-    fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.0
-    }
-}
 
 impl Link for Engine {
     fn state(&self) -> LinkState {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use arpanet_core::NodeAddr;
 use ipnet::Ipv4Net;
 use serde_json::Value;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::docker::{Container, Json, NETWORK_DRIVER};
 use crate::error::{Error, Fault, Optional, Result};
@@ -14,8 +14,6 @@ use crate::transport::{ClusterLock, Engine, Nodes, Request, Site};
 
 /// Time in which the cluster gets a network of an engine, or an engine one of the cluster.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for which a [noted](note_copy) copy needs no further check.
-const RECALL_TIME: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Options of a bridge that are true of every cluster network.
 const TRUE_OPTIONS: [&str; 2] = [
@@ -96,8 +94,7 @@ pub(crate) async fn wait_on(site: &Site, engine: &Engine, name: &str) -> Result<
     let copied = async {
         while let Some(network) = site.cluster.plumbing().engine_network(name) {
             let subnet = network.net.to_string();
-            let noted = engine.networks.lock().get(name).cloned();
-            if noted.is_some_and(|(time, seen)| seen == subnet && time.elapsed() < RECALL_TIME) {
+            if engine.networks.get(name).is_some_and(|seen| seen == subnet) {
                 break;
             }
             let inspection = engine.get(&format!("/networks/{name}")).await;
@@ -114,10 +111,8 @@ pub(crate) async fn wait_on(site: &Site, engine: &Engine, name: &str) -> Result<
 
 /// Notes a copy that an engine has just reported. Compose inspects its networks right before it creates containers.
 pub(crate) fn note_copy(engine: &Engine, copy: &Value) {
-    let mut seen = engine.networks.lock();
-    seen.retain(|_, (time, _)| time.elapsed() < RECALL_TIME);
     let (name, subnet) = (copy["Name"].text(), subnet_of(copy));
-    seen.insert(name.to_owned(), (Instant::now(), subnet.to_owned()));
+    engine.networks.insert(name.to_owned(), subnet.to_owned());
 }
 
 fn subnet_of(copy: &Value) -> &str {

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use arpanet_core::deployment::{Applied, ApplyEvent, ApplyRequest, ApplyStage, Operation, Update};
+use arpanet_core::deployment::{Applied, ApplyEvent, ApplyRequest, ApplyStage, Operation};
 use arpanet_core::network::Destination;
 use arpanet_core::runtime::RegistryCredentials;
 use arpanet_core::{Error, ErrorKind, Result};
 use serde_json::json;
 
-use super::rollout::{Rollout, Scope};
+use super::rollout::{Rollout, Scope, send_event};
 use super::spec::ValidSpec;
 use super::{
     Events, check_not_composed, check_releases, images, protection, provisions, spawn_operation,
@@ -80,10 +80,7 @@ async fn run(
 ) -> Result<Applied> {
     let (site, local) = (Arc::clone(&services.site), services.site.local.node);
     provisions::check_networks(&site, valid)?;
-    let before_pull = || {
-        let event = ApplyEvent::now(ApplyStage::Pulling, valid.image(), local);
-        let _ = events.try_send(Update::Event(event));
-    };
+    let before_pull = || send_event(&events, ApplyStage::Pulling, valid.image(), local);
     let image = images::provide(&services, valid, credentials.as_ref(), before_pull).await?;
     if let Some(credentials) = credentials.filter(|_| turn.is_some()) {
         services

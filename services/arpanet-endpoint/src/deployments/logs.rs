@@ -109,11 +109,9 @@ impl Follower {
                 Err(error) if has_failed || error.is_not_found() || error.is_conflict() => {}
                 Err(error) => {
                     has_failed = true;
-                    let (stream, time, text) = (
-                        OutputStream::Stderr,
-                        Some(SystemTime::now()),
-                        format!("arpanet2: {error}"),
-                    );
+                    let stream = OutputStream::Stderr;
+                    let time = Some(SystemTime::now());
+                    let text = format!("arpanet2: {error}");
                     self.send(&node, &known, LogEntry { stream, time, text })
                         .await;
                 }

@@ -71,6 +71,11 @@ impl ServiceApi {
             false => ServiceId::in_project(&project.to_lowercase(), &name.to_lowercase()),
         })
     }
+
+    /// Returns the result of [`services`](Self::services), and the service with this name.
+    fn resolve(&self, name: &str) -> Result<(Arc<Services>, ServiceId)> {
+        Ok((self.services()?, self.identify(name)?))
+    }
 }
 
 #[async_trait]
@@ -97,12 +102,8 @@ impl Deployments for ServiceApi {
     }
 
     async fn spec(&self, name: &str, with_secrets: bool) -> Result<ServiceSpec> {
-        explain(history::spec(
-            &*self.services()?,
-            &self.identify(name)?,
-            with_secrets,
-        ))
-        .await
+        let (services, service) = self.resolve(name)?;
+        explain(history::spec(&services, &service, with_secrets)).await
     }
 
     async fn history(&self, name: &str) -> Result<Vec<Revision>> {
@@ -116,21 +117,14 @@ impl Deployments for ServiceApi {
         name: &str,
         request: &RollbackRequest,
     ) -> Result<Operation<ApplyEvent, Applied>> {
-        explain(rollback::begin(
-            self.services()?,
-            self.identify(name)?,
-            Target::Earlier(request.clone()),
-        ))
-        .await
+        let (services, service) = self.resolve(name)?;
+        let target = Target::Earlier(request.clone());
+        explain(rollback::begin(services, service, target)).await
     }
 
     async fn past_logs(&self, name: &str, version: PastVersion) -> Result<Vec<LogLine>> {
-        explain(history::past_logs(
-            &*self.services()?,
-            &self.identify(name)?,
-            version,
-        ))
-        .await
+        let (services, service) = self.resolve(name)?;
+        explain(history::past_logs(&services, &service, version)).await
     }
 
     async fn run(&self, request: &CommandRequest) -> Result<Operation<LogLine, i32>> {
@@ -153,39 +147,24 @@ impl Deployments for ServiceApi {
                 ServiceSpec::MAX_REPLICAS
             )));
         }
-        explain(rollback::begin(
-            self.services()?,
-            self.identify(name)?,
-            Target::Current(Some(replicas)),
-        ))
-        .await
+        let (services, service) = self.resolve(name)?;
+        let target = Target::Current(Some(replicas));
+        explain(rollback::begin(services, service, target)).await
     }
 
     async fn stop(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
-        explain(run_state::begin(
-            self.services()?,
-            self.identify(name)?,
-            Verb::Stop,
-        ))
-        .await
+        let (services, service) = self.resolve(name)?;
+        explain(run_state::begin(services, service, Verb::Stop)).await
     }
 
     async fn start(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
-        explain(rollback::begin(
-            self.services()?,
-            self.identify(name)?,
-            Target::Current(None),
-        ))
-        .await
+        let (services, service) = self.resolve(name)?;
+        explain(rollback::begin(services, service, Target::Current(None))).await
     }
 
     async fn restart(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
-        explain(run_state::begin(
-            self.services()?,
-            self.identify(name)?,
-            Verb::Restart,
-        ))
-        .await
+        let (services, service) = self.resolve(name)?;
+        explain(run_state::begin(services, service, Verb::Restart)).await
     }
 
     async fn usage(&self, name: &str) -> Result<Vec<ReplicaUsage>> {
@@ -197,21 +176,14 @@ impl Deployments for ServiceApi {
         request: &CommandRequest,
         terminal: Option<(u16, u16)>,
     ) -> Result<Exec> {
-        explain(command::begin_interactive(
-            self.services()?,
-            request.clone(),
-            terminal,
-        ))
-        .await
+        let services = self.services()?;
+        let call = command::begin_interactive(services, request.clone(), terminal);
+        explain(call).await
     }
 
     async fn exec(&self, name: &str, request: &ExecRequest) -> Result<Exec> {
-        explain(command::exec(
-            &*self.services()?,
-            &self.identify(name)?,
-            request,
-        ))
-        .await
+        let (services, service) = self.resolve(name)?;
+        explain(command::exec(&services, &service, request)).await
     }
 
     async fn upload_image(&self, name: &str, archive: ImageArchive) -> Result<String> {

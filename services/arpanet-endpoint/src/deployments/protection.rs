@@ -49,14 +49,9 @@ fn requested(site: &Site, valid: &ValidSpec) -> Vec<(Engine, ContainerSummary)> 
     if spec.failover.is_none() && spec.container.restart == RestartPolicy::OnFailure {
         return all;
     }
-    for node in site.nodes().iter() {
-        for known in node.containers() {
-            if known.is_serving()
-                && failover::is_requested(site, known)
-                && known.is_in_unit(&service)
-            {
-                all.extend(node.engine.clone().map(|engine| (engine, known.clone())));
-            }
+    for (node, known) in site.nodes().containers_with_nodes() {
+        if known.is_serving() && failover::is_requested(site, known) && known.is_in_unit(&service) {
+            all.extend(node.engine.clone().map(|engine| (engine, known.clone())));
         }
     }
     all

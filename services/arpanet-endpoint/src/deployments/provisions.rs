@@ -73,10 +73,8 @@ pub(super) fn check_networks(site: &Site, valid: &ValidSpec) -> Result<()> {
 pub(super) async fn router_network(services: &Services, router: &str) -> Result<String> {
     let (site, nodes) = (&services.site, services.site.nodes());
     let (project, name) = ServiceSpec::split_name(router)?;
-    let (default, router) = (
-        default_network(project),
-        ServiceId::in_project(project, name),
-    );
+    let default = default_network(project);
+    let router = ServiceId::in_project(project, name);
     let mut replicas = services.inventories.replicas_of(&nodes, &router);
     replicas.sort_by_key(|known| !known.is_serving());
     // All replicas can be on unreachable nodes.

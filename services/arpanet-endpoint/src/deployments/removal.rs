@@ -139,10 +139,7 @@ async fn stop_and_remove(engine: &Engine, listed: &Container, with_volumes: bool
     };
     engine.stop(id).await.unless(Fault::NotFound)?;
     // The call that has run a command removes its container, too.
-    if let Err(error) = engine.remove(id, options).await
-        && !engine.lacks(id).await
-    {
-        return Err(error);
-    }
+    let removed = engine.remove(id, options).await;
+    engine.unless_removed(id, removed).await?;
     engine.announce(&[id]).await
 }

@@ -20,6 +20,7 @@ use crate::decisions::replicas::{Differences, Goal};
 use crate::decisions::steps::{Action, Situation};
 use crate::docker::labels;
 use crate::images::ClusterImage;
+use crate::inventory::Inventories;
 use crate::model::{
     AnyContainer, ContainerSummary, DesiredState, Member, Order, PendingRollout, Place, ServiceId,
     StoredRevision,
@@ -29,7 +30,7 @@ use crate::services::replacement::driver::Driver;
 use crate::services::replacement::{groups, listing, members, readiness, sidecars};
 use crate::services::revisions::{Template, custody, recorder};
 use crate::services::{Services, ports, start, workloads};
-use crate::transport::{Lease, OpenCall, RETRY_INTERVAL};
+use crate::transport::{Engine, Lease, OpenCall, RETRY_INTERVAL};
 
 /// The replicas that a rollout concerns.
 #[derive(Debug, Clone, Copy)]
@@ -58,7 +59,7 @@ pub(super) struct Rollout {
 impl Rollout {
     /// `turn` is the lock between the writers of the service.
     pub(super) async fn run(&self, turn: &Lease) -> Result<Applied> {
-        let mut applied = self.empty_result();
+        let mut applied = empty_result(&self.service);
         let result = Box::pin(self.change(turn, &mut applied)).await;
         match state::get(&self.services.inventories, &self.service) {
             Some(deployment) => applied.deployment = deployment,
@@ -77,7 +78,7 @@ impl Rollout {
 
     /// Returns the changes of [`run`](Self::run), without making them.
     pub(super) async fn preview(&self) -> Result<Applied> {
-        let (services, mut applied) = (&*self.services, self.empty_result());
+        let (services, mut applied) = (&*self.services, empty_result(&self.service));
         let members = listing::list(&services.inventories, &self.service).await?;
         self.check_changeable(&members)?;
         let (differences, mut earlier) = (self.compare(&members), Vec::new());
@@ -96,11 +97,6 @@ impl Rollout {
         applied.deployment =
             state::get(&services.inventories, &self.service).unwrap_or(applied.deployment);
         Ok(applied)
-    }
-
-    fn empty_result(&self) -> Applied {
-        let absent = Deployment::absent(self.service.to_string());
-        Applied::new(absent, Vec::new(), Vec::new())
     }
 
     fn is_applied(&self) -> bool {
@@ -124,11 +120,9 @@ impl Rollout {
         }
     }
 
-    /// A caller that does not read its events must not delay the deploy.
     pub(super) fn report(&self, stage: ApplyStage, subject: &str, node: NodeAddr) {
         if let Some(events) = &self.events {
-            let event = ApplyEvent::now(stage, subject, node);
-            let _ = events.try_send(Update::Event(event));
+            send_event(events, stage, subject, node);
         }
     }
 
@@ -392,15 +386,39 @@ impl Rollout {
         if !member.is_running {
             self.report(ApplyStage::Starting, &member.replica, member.node);
         }
-        let verdict = readiness::start_and_wait(inventories, engine, &member.id).await?;
-        let _ = engine.announce(&[&member.id]).await;
-        verdict.map_err(|cause| {
-            let message = format!("{} on {} {cause}", member.replica, engine.name);
-            Error::new(ErrorKind::NotReady, message).with_hint(
-                "it stays, because a rollback cannot undo what it has written; correct the cause, or apply another version",
-            )
-        })
+        let hint = "it stays, because a rollback cannot undo what it has written; correct the cause, or apply another version";
+        require_ready(inventories, engine, member, hint).await
     }
+}
+
+/// Starts a replica unless it runs, and fails with this hint if it does not become ready.
+pub(super) async fn require_ready(
+    inventories: &Inventories,
+    engine: &Engine,
+    member: &Member,
+    hint: &str,
+) -> Result<()> {
+    let verdict = readiness::start_and_wait(inventories, engine, &member.id).await?;
+    let _ = engine.announce(&[&member.id]).await;
+    verdict.map_err(|cause| {
+        let message = format!("{} on {} {cause}", member.replica, engine.name);
+        Error::new(ErrorKind::NotReady, message).with_hint(hint)
+    })
+}
+
+/// Skips the event if the queue is full, because a caller that does not read its events must not delay the deploy.
+pub(super) fn send_event(
+    events: &Events<ApplyEvent, Applied>,
+    stage: ApplyStage,
+    subject: &str,
+    node: NodeAddr,
+) {
+    let _ = events.try_send(Update::Event(ApplyEvent::now(stage, subject, node)));
+}
+
+pub(super) fn empty_result(service: &ServiceId) -> Applied {
+    let absent = Deployment::absent(service.to_string());
+    Applied::new(absent, Vec::new(), Vec::new())
 }
 
 fn record_creation(applied: &mut Applied, plan: &Plan, differences: &Differences<'_>) {

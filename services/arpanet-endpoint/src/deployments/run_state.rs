@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
+use arpanet_core::Result;
 use arpanet_core::deployment::{
-    Applied, ApplyEvent, ApplyStage, ChangeKind, Deployment, Operation, PlannedChange, Update,
+    Applied, ApplyEvent, ApplyStage, ChangeKind, Operation, PlannedChange,
 };
-use arpanet_core::{Error, ErrorKind, Result};
 use futures_util::future::join_all;
 
+use super::rollout::{empty_result, require_ready, send_event};
 use super::{Events, history, spawn_operation, state};
 use crate::model::{DesiredState, Member, Place, RunState, ServiceId};
 use crate::services::Services;
 use crate::services::relocation::failover;
 use crate::services::replacement::driver::Driver;
-use crate::services::replacement::readiness;
 use crate::services::start::Inspected;
 use crate::transport::{ClusterLock, Parameters, Verb};
 
@@ -34,11 +34,7 @@ pub(super) async fn begin(
             events,
         };
         let replicas = call.settle().await?;
-        let mut applied = Applied::new(
-            Deployment::absent(service.to_string()),
-            Vec::new(),
-            Vec::new(),
-        );
+        let mut applied = empty_result(&service);
         match verb {
             Verb::Stop => call.stop_all(&replicas, &mut applied).await?,
             _ => call.restart_all(&replicas, &mut applied).await?,
@@ -61,8 +57,7 @@ fn change(member: &Member, kind: ChangeKind) -> PlannedChange {
 
 impl Call<'_> {
     fn report(&self, stage: ApplyStage, member: &Member) {
-        let event = ApplyEvent::now(stage, &member.replica, member.node);
-        let _ = self.events.try_send(Update::Event(event));
+        send_event(&self.events, stage, &member.replica, member.node);
     }
 
     /// Ends the deploy that an earlier call has left, and returns the replicas in the order of their numbers.
@@ -103,10 +98,8 @@ impl Call<'_> {
         for member in replicas.iter().filter(|member| member.is_running) {
             applied.changes.push(change(member, ChangeKind::Stop));
             if member.is_lost {
-                let (name, node) = (
-                    &member.replica,
-                    self.services.site.nodes().name(member.node),
-                );
+                let name = &member.replica;
+                let node = self.services.site.nodes().name(member.node);
                 applied.warnings.push(format!(
                     "{name} can still run, and stops when {node} returns"
                 ));
@@ -148,12 +141,8 @@ impl Call<'_> {
                     .end_run(Verb::Restart, &Parameters::default())
                     .await?;
             }
-            let verdict = readiness::start_and_wait(inventories, engine, &member.id).await?;
-            let _ = engine.announce(&[&member.id]).await;
-            verdict.map_err(|cause| {
-                let message = format!("{} on {} {cause}", member.replica, engine.name);
-                Error::new(ErrorKind::NotReady, message).with_hint("the further replicas were not restarted; correct the cause, or apply another version")
-            })?;
+            let hint = "the further replicas were not restarted; correct the cause, or apply another version";
+            require_ready(inventories, engine, member, hint).await?;
             self.report(ApplyStage::Serving, member);
             let kind = if container.is_running() {
                 ChangeKind::Restart

@@ -235,13 +235,11 @@ impl ValidSpec {
     /// Returns the settings of a container in one of its networks.
     fn endpoint(&self, aliases: &[&str], is_inbound_only: bool) -> Value {
         let egress = self.spec.untrusted.then(|| self.spec.egress.clone());
-        let (mut endpoint, confinement) = (
-            json!({"Aliases": aliases}),
-            Confinement {
-                egress,
-                is_inbound_only,
-            },
-        );
+        let mut endpoint = json!({"Aliases": aliases});
+        let confinement = Confinement {
+            egress,
+            is_inbound_only,
+        };
         if confinement != Confinement::default() {
             endpoint["DriverOpts"] =
                 json!({Confinement::DRIVER_OPTION: json!(confinement).to_string()});

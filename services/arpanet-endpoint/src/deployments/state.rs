@@ -49,27 +49,24 @@ pub(super) fn belongs_to(known: &ContainerSummary, service: &ServiceId) -> bool 
 fn commands(inventories: &Inventories) -> BTreeMap<String, Vec<Replica>> {
     let (nodes, removals) = (inventories.site.nodes(), inventories.removals());
     let mut all = BTreeMap::<String, Vec<Replica>>::new();
-    for node in nodes.iter() {
-        for known in node
-            .containers()
-            .filter(|known| is_command(known) && known.is_running)
+    for (node, known) in nodes.containers_with_nodes() {
+        if is_command(known)
+            && known.is_running
+            && !removals.covers(known)
+            && let Some(service) = ServiceId::declared(known.labels())
         {
-            if let Some(service) =
-                ServiceId::declared(known.labels()).filter(|_| !removals.covers(known))
-            {
-                let state = node
-                    .engine
-                    .as_ref()
-                    .map_or(ServingState::Lost, |_| ServingState::Running);
-                let command = Replica::new(
-                    known.name.to_string(),
-                    node.address,
-                    known.image.clone(),
-                    state,
-                    None,
-                );
-                all.entry(service.to_string()).or_default().push(command);
-            }
+            let state = node
+                .engine
+                .as_ref()
+                .map_or(ServingState::Lost, |_| ServingState::Running);
+            let command = Replica::new(
+                known.name.to_string(),
+                node.address,
+                known.image.clone(),
+                state,
+                None,
+            );
+            all.entry(service.to_string()).or_default().push(command);
         }
     }
     all.values_mut()
@@ -86,7 +83,7 @@ pub(super) fn projects(inventories: &Inventories) -> BTreeSet<String> {
     for state in inventories
         .all_desired()
         .values()
-        .filter(|state| state.exists() || state.versions.pending.is_some())
+        .filter(|state| state.exists())
     {
         all.extend(state.service().project().map(str::to_owned));
     }
@@ -139,11 +136,9 @@ pub(super) fn list(inventories: &Inventories) -> Vec<Deployment> {
 }
 
 pub(super) fn volumes(inventories: &Inventories) -> Vec<VolumeStatus> {
-    let (nodes, transfers, mut all) = (
-        inventories.site.nodes(),
-        inventories.transfers(),
-        Vec::new(),
-    );
+    let nodes = inventories.site.nodes();
+    let transfers = inventories.transfers();
+    let mut all = Vec::new();
     let removals = inventories.removals();
     for node in nodes.iter() {
         for volume in node.volumes() {

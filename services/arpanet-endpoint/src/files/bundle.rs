@@ -8,9 +8,8 @@ use arpanet_core::blocking::run_blocking;
 use serde::{Deserialize, Serialize};
 
 use super::copies::{self, CopiedFiles, Copies};
-use super::survey;
 use super::tree::{self, Tree};
-use super::{Original, Readiness};
+use super::{Original, Readiness, survey};
 use crate::docker::{Container, ContainerKey};
 use crate::error::{Error, Result};
 use crate::model::Workload;

@@ -6,9 +6,8 @@ use std::time::Duration;
 use arpanet_core::blocking::run_blocking;
 use tokio::time::timeout;
 
-use super::Original;
 use super::compose_file::{self, Outline};
-use super::tree;
+use super::{Original, tree};
 use crate::docker::{Labels, Mount, labels};
 use crate::error::Result;
 use crate::model::{ProjectFiles, Readiness};

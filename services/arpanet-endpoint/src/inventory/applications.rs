@@ -21,13 +21,11 @@ use super::snapshot::{ContainerSet, Presence, Snapshot, Source, live_restored};
 use super::{Inventories, records, vanished};
 use crate::docker::{Labels, labels};
 use crate::error::{Error, Result};
-use crate::model::RunState;
-use crate::model::Workload;
 use crate::model::{
-    AnyContainer, Condition, ContainerSummary, EngineInfo, Generation, Order, Place, Protection,
-    Removals, Transfer, Transfers, VolumeSummary,
+    AnyContainer, Condition, ContainerSummary, Difference, EngineInfo, Generation, Order, Place,
+    Protection, Removals, RunState, StoredRevision, Transfer, Transfers, VolumeSummary, Workload,
+    by_service,
 };
-use crate::model::{Difference, StoredRevision, by_service};
 use crate::transport::peer_requests;
 
 /// Changes within this time are handled together on a node without an endpoint.
@@ -263,12 +261,7 @@ fn summarize(snapshot: &Snapshot) -> Applications {
         ..
     } in &mut entries
     {
-        let is_moving = || {
-            transfers
-                .open
-                .iter()
-                .any(|transfer| transfer.has_container(container.key()))
-        };
+        let is_moving = || transfers.is_moving(container.key());
         let run_state = || {
             desired
                 .get(&container.managed_service()?.to_string())?

@@ -31,11 +31,6 @@ struct Entry {
 }
 
 impl LastSeen {
-    pub(super) fn get(&self, id: &ContainerId) -> Option<Container> {
-        let listed = serde_json::from_str(&self.0.get(id)?.listed);
-        listed.ok().map(Container::new)
-    }
-
     /// Replaces the containers that a list has requested by those that it has returned.
     pub(super) fn update(
         &mut self,
@@ -61,7 +56,8 @@ impl Inventories {
 
     /// Returns a container of this node as its engine has last listed it.
     pub(crate) fn last_listed(&self, id: &ContainerId) -> Option<Container> {
-        self.last_seen.lock().get(id)
+        let listed = serde_json::from_str(&self.last_seen.lock().0.get(id)?.listed);
+        listed.ok().map(Container::new)
     }
 
     /// Makes [`lists`](Self::lists) false for a container that this node has just removed.

@@ -19,10 +19,9 @@ use crate::docker::{
     Status, Volume, mounts,
 };
 use crate::error::Result;
-use crate::model::Caller;
 use crate::model::{
-    AnyContainer, ContainerSummary, DataKind, EngineInfo, Inventory, Place, ServiceId, Vanished,
-    VolumeSummary,
+    AnyContainer, Caller, ContainerSummary, DataKind, EngineInfo, Inventory, Place, ServiceId,
+    Vanished, VolumeSummary,
 };
 use crate::transport::{LocalLock, Request, Selection};
 
@@ -149,7 +148,7 @@ impl LocalInventory {
         // The engine does not know the checks of the cluster logic, so its last entry of a running container still holds.
         let mut unchanged = Vec::new();
         for container in named {
-            let entry = inventories.last_seen.lock().get(&container.id);
+            let entry = inventories.last_listed(&container.id);
             if changes.container_ids.insert(container.id.clone()) {
                 unchanged.extend(entry.filter(Container::is_running));
             }

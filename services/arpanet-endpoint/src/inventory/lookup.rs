@@ -159,7 +159,7 @@ impl Inventories {
         let (nodes, mut has_restored) = (self.site.nodes(), false);
         for (engine, list) in lists {
             let listed = BTreeSet::from_iter(list.iter().map(AnyContainer::key));
-            let known = (nodes.get(engine.node).into_iter()).flat_map(Node::containers);
+            let known = nodes.containers_on(engine.node);
             let missing = known.filter(|known| !listed.contains(known.key()) && is_expected(known));
             for known in Vec::from_iter(missing) {
                 has_restored |= engine.restore(known.key()).await.is_some();

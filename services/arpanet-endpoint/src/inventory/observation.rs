@@ -10,8 +10,7 @@ use serde_json::Value;
 use time::OffsetDateTime;
 
 use super::downtime::Downtime;
-use crate::docker::is_user_network;
-use crate::docker::{Container, Json, Labels, labels};
+use crate::docker::{Container, Json, Labels, is_user_network, labels};
 use crate::model::OriginalRequest;
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, Data, Defect, Details, Generation, Order, Place,

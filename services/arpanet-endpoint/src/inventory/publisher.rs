@@ -281,6 +281,16 @@ impl Inventories {
         refresh(self, changes).await
     }
 
+    /// Publishes that a client has stopped a container, also if the engine has sent no event for that.
+    pub(crate) async fn publish_stop(&self, id: &ContainerId) -> Result<()> {
+        let changes = Changes {
+            container_ids: [id.to_owned()].into(),
+            are_dismissed: true,
+            ..Changes::default()
+        };
+        refresh(self, changes).await
+    }
+
     /// Whether a client has sent a stop command to a running container of this node, which it has not obeyed yet.
     pub(crate) async fn is_stopping(&self, inspected: &Container) -> bool {
         let (local, id) = (self.local.lock().await, inspected.id());

@@ -229,10 +229,8 @@ async fn remove(engine: &Engine, name: &str) -> Result<()> {
 }
 
 async fn remove_container(engine: &Engine, name: &str) -> Result<()> {
-    match engine.remove_in_engine(name, RemovalOptions::FORCED).await {
-        Err(error) if !engine.lacks(name).await => Err(error),
-        _ => Ok(()),
-    }
+    let removed = engine.remove_in_engine(name, RemovalOptions::FORCED).await;
+    engine.unless_removed(name, removed).await
 }
 
 struct Keeper<'a> {

@@ -11,16 +11,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::builder::stored_request;
-use super::revisions;
 use super::successor::Changes;
-use super::{Services, spares, successor};
+use super::{Services, revisions, spares, successor};
 use crate::docker::labels::{self, ASIDE_SUFFIX};
-use crate::docker::{Container, ContainerIdBuf};
-use crate::docker::{ContainerName, ContainerNameBuf, Settings};
+use crate::docker::{Container, ContainerIdBuf, ContainerName, ContainerNameBuf, Settings};
 use crate::error::{Fault, Optional, Result};
 use crate::model::{AnyContainer, ServiceId, means, temporary_name};
 use crate::model::{Generation, Place, split_temporary_of};
-use crate::transport::requests::Refresh;
 use crate::transport::{RemovalOptions, Selection, peer_requests};
 
 /// The time after which a container is removed, unless its entry node has done that. A migration can delay a command for long.
@@ -86,13 +83,7 @@ pub(crate) async fn set_aside(services: Arc<Services>, request: SetAside) -> Res
     }
     // An inventory that has not noticed its stop yet would report it as vanished.
     if !container.data().is_empty() {
-        inventories
-            .refresh_on_request(Refresh {
-                container: vec![id.to_owned()],
-                stopped: true,
-                skip_volumes: true,
-            })
-            .await?;
+        inventories.publish_stop(id).await?;
     }
     if engine.rename(id, &name).await.is_err() {
         engine
@@ -133,12 +124,7 @@ pub(crate) async fn reinstate(
             .set_restart_policy(&container, Some(&settings))
             .await?;
     }
-    let refresh = Refresh {
-        container: vec![container.clone()],
-        stopped: true,
-        skip_volumes: true,
-    };
-    let refreshed = services.inventories.refresh_on_request(refresh).await;
+    let refreshed = services.inventories.publish_stop(&container).await;
     services.aside.0.lock().remove(&container);
     refreshed
 }

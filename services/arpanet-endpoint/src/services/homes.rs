@@ -54,27 +54,25 @@ pub(super) fn ports_of(
     let without_home = ingress.iter().filter(|entry| entry.home.is_none());
     let on_all_nodes = BTreeSet::from_iter(without_home.map(|entry| entry.port));
     let (nodes, mut all) = (site.nodes(), BTreeMap::<_, BTreeSet<_>>::new());
-    for owner in nodes.iter() {
-        let containers = owner.containers();
-        for container in containers.filter(|known| !known.workload().serves_own_host()) {
-            let labels = container.labels();
-            let published = labels.home_ports();
-            let (home, ports) = match published.filter(|_| !labels.is_set(labels::PORTS)) {
-                Some(forwarded) => (
-                    current(&site.cluster, forwarded.home, container.key()),
-                    BTreeSet::from_iter(forwarded.ports.iter().map(PublishedPort::public)),
-                ),
-                None if container.data.is_some() && !with_volumes => continue,
-                None => (owner.address, labels.bound_ports().collect()),
-            };
-            let name = match labels.is_set(labels::PROJECT) {
-                true => labels.get(labels::PROJECT),
-                false => container.name.as_str(),
-            };
-            for port in ports.difference(&on_all_nodes).filter(|_| home == node) {
-                let of_name = all.entry(name.to_owned()).or_default();
-                of_name.insert(port.to_string());
-            }
+    let containers = nodes.containers_with_nodes();
+    for (owner, container) in containers.filter(|(_, known)| !known.workload().serves_own_host()) {
+        let labels = container.labels();
+        let published = labels.home_ports();
+        let (home, ports) = match published.filter(|_| !labels.is_set(labels::PORTS)) {
+            Some(forwarded) => (
+                current(&site.cluster, forwarded.home, container.key()),
+                BTreeSet::from_iter(forwarded.ports.iter().map(PublishedPort::public)),
+            ),
+            None if container.data.is_some() && !with_volumes => continue,
+            None => (owner.address, labels.bound_ports().collect()),
+        };
+        let name = match labels.is_set(labels::PROJECT) {
+            true => labels.get(labels::PROJECT),
+            false => container.name.as_str(),
+        };
+        for port in ports.difference(&on_all_nodes).filter(|_| home == node) {
+            let of_name = all.entry(name.to_owned()).or_default();
+            of_name.insert(port.to_string());
         }
     }
     all

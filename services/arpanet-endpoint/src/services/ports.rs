@@ -16,7 +16,6 @@ use crate::decisions::creation::Plan;
 use crate::docker::{Binding, Container, ContainerIdBuf, Settings, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::model::{AnyContainer, Place, ServiceId};
-use crate::transport::Node;
 use crate::transport::{Change, ClusterLock, LocalLock, Parameters, Site, Verb, peer_requests};
 
 /// Time in which a port becomes free after its container has stopped on another node.
@@ -79,11 +78,7 @@ impl Ports {
     fn owns(&self, site: &Site, entry: &IngressStatus) -> bool {
         let nodes = site.nodes();
         let is_version = |instance: &IngressInstance| {
-            let mut containers = nodes
-                .get(instance.node)
-                .into_iter()
-                .flat_map(Node::containers);
-            containers.any(|known| {
+            nodes.containers_on(instance.node).any(|known| {
                 known.replica() == Suffix::split(instance.container.as_str()).0
                     && known.is_in_unit(&self.unit)
                     && known.is_placed()

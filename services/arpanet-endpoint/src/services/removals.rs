@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::inventory::{Inventories, StoredState};
 use crate::model::{AnyContainer, Removal};
 use crate::transport::requests::Remove;
-use crate::transport::{LocalLock, Node, Nodes, RemovalOptions, Selection};
+use crate::transport::{LocalLock, Nodes, RemovalOptions, Selection};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A removal that an engine refuses for this time becomes a problem in `status`. It is then repeated at this interval.
@@ -138,7 +138,6 @@ async fn apply(nodes: &Nodes, removal: &Removal) -> Result<bool> {
         engine.remove(container.id(), options).await?;
     }
     // The node must have published the removal, or another failure would show the container again.
-    let node = nodes.get(removal.node);
-    let mut published = node.into_iter().flat_map(Node::containers);
+    let mut published = nodes.containers_on(removal.node);
     Ok(published.all(|known| known.key() != removal.key))
 }

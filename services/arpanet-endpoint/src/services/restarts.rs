@@ -140,8 +140,7 @@ async fn restart(inventories: &Inventories, known: &ContainerSummary) -> Result<
     let nodes = site.nodes();
     let is_replaced =
         |other: &ContainerSummary| other.place() != Place::Current && other.replica() == known.name;
-    let is_moving =
-        (inventories.transfers().open.iter()).any(|transfer| transfer.has_container(known.key()));
+    let is_moving = inventories.transfers().is_moving(known.key());
     let is_due = nodes
         .container(&known.id)
         .is_some_and(|(_, current)| is_unhealthy(current));

@@ -1,6 +1,5 @@
 //! The client for the engine and the endpoint of one node.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +10,6 @@ use arpanet_core::application::EngineFault;
 use arpanet_core::task::spawn_boxed;
 use bytes::Bytes;
 use hyper::header::LOCATION;
-use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::pool::Pool;
 use super::response::{check_status, read_body};
-use super::{Request, Response, Route};
+use super::{Recent, Request, Response, Route};
 use crate::docker::ApiVersions;
 use crate::error::{Error, Result};
 use crate::model::Capability;
@@ -42,6 +40,8 @@ const AGENT_ROUTES: [&str; 9] = [
 const PATIENCE: Duration = Duration::from_millis(750);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for which a network that the engine has reported needs no further check.
+const NETWORK_RECALL_TIME: Duration = Duration::from_secs(1);
 
 /// A node that is up. Clones share their connections.
 #[derive(Debug, Clone)]
@@ -56,7 +56,7 @@ pub(crate) struct Engine {
     /// When this node has last seen it come up.
     pub(crate) since: Instant,
     /// The subnets of the networks that it has just reported, by their names.
-    pub(crate) networks: Arc<Mutex<BTreeMap<String, (Instant, String)>>>,
+    pub(crate) networks: Arc<Recent<String, String>>,
     is_stalled: Arc<AtomicBool>,
     /// The fault by which its own node has judged that the engine does not respond.
     fault: watch::Sender<Option<EngineFault>>,
@@ -77,7 +77,7 @@ impl Engine {
             versions: None,
             capability: Capability::LATEST,
             since: Instant::now(),
-            networks: Arc::default(),
+            networks: Arc::new(Recent::new(NETWORK_RECALL_TIME)),
             is_stalled: Arc::default(),
             fault: watch::Sender::default(),
             engine: Arc::new(Pool::new(engine, down.clone())),

@@ -154,6 +154,14 @@ impl Engine {
         }
     }
 
+    /// Accepts the failure of a request if another client has removed its container.
+    pub(crate) async fn unless_removed(&self, container: &str, result: Result<()>) -> Result<()> {
+        match result {
+            Err(_) if self.lacks(container).await => Ok(()),
+            result => result,
+        }
+    }
+
     /// Whether a listed container was being removed, and no longer exists.
     pub(crate) async fn has_removed(&self, listed: &Container) -> bool {
         listed.status() == Status::Removing && self.lacks(listed.id()).await

@@ -26,6 +26,10 @@ impl<K: Ord, V: Clone> Recent<K, V> {
         entries.insert(key, (Instant::now(), value));
     }
 
+    pub(crate) fn clear(&self) {
+        self.entries.lock().clear();
+    }
+
     pub(crate) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,

@@ -160,10 +160,8 @@ mod tests {
 
     #[test]
     fn an_archive_keeps_its_content_and_loses_all_its_names() {
-        let (blob, mut builder) = (
-            format!("blobs/sha256/{}", "a".repeat(64)),
-            Builder::new(Vec::new()),
-        );
+        let blob = format!("blobs/sha256/{}", "a".repeat(64));
+        let mut builder = Builder::new(Vec::new());
         let manifest =
             json!([{"Config": blob, "Layers": [], "RepoTags": ["nginx:1"], "Parent": "sha256:1"}])
                 .to_string();

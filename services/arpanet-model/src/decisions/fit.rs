@@ -346,7 +346,7 @@ pub fn sort_as_deputies<L: Link>(
         let address = candidate.address;
         let is_planned = |other: &&ContainerSummary| other.deputies().first() == Some(&address);
         let planned = neighbours.iter().copied().filter(is_planned);
-        let present = nodes.get(address).into_iter().flat_map(Node::containers);
+        let present = nodes.containers_on(address);
         let mut load = candidate.load(demands.memory);
         load.containers += planned.clone().count();
         load.instances = present.chain(planned).filter(is_sibling).count();

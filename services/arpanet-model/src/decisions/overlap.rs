@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::model::{
     AnyContainer, Capability, ContainerSummary, DISPOSABLE_HINT, Data, DataKind, Defect,
     Dependencies, EngineInfo, Generation, Order, OriginalRequest, Place, ServiceId, Workload,
-    data_of, policy, routing_version,
+    policy, routing_version,
 };
 
 /// Everything of a container that its successor could collide with.
@@ -172,11 +172,7 @@ impl Succession {
         let cause =
             outdated.map(|node| format!("{} has an earlier version of arpanet2", node.name));
         let cause = cause.or_else(|| name_obstacle(request.shown_name()));
-        let data = data_of(
-            &survey.image.mounts_with(&request.settings),
-            request.labels(),
-        );
-        let order = match data.is_empty() && old.data().is_empty() {
+        let order = match survey.data().is_empty() && old.data().is_empty() {
             true => Order::DeployStopFirst,
             false => Order::DeployOnData,
         };
@@ -204,18 +200,13 @@ impl Succession {
 
     /// Each container of an `apply` or a rollback is a successor, also the first one of its replica. So none gets traffic before it is ready.
     fn of_apply(survey: &Survey, members: &[&ContainerSummary], starts_first: bool) -> Self {
-        let request = &survey.request;
         let earlier = members
             .iter()
             .filter(|member| member.place() != Place::Temporary);
         let mut serving = earlier.clone().filter(|member| member.is_serving());
         let has_obstacle = serving.any(|member| obstacle_of_earlier(member).is_some());
-        let data = data_of(
-            &survey.image.mounts_with(&request.settings),
-            request.labels(),
-        );
         let order = match survey.predecessor {
-            _ if !data.is_empty() => Order::DeployOnData,
+            _ if !survey.data().is_empty() => Order::DeployOnData,
             _ if !starts_first || has_obstacle => Order::DeployStopFirst,
             Some(_) => Order::Deploy,
             None => Order::DeployAdded,
@@ -232,7 +223,7 @@ impl Succession {
 fn may_overlap(survey: &Survey, ports: &Publication<'_>) -> Result<bool> {
     let request = &survey.request;
     let (name, labels) = (request.shown_name(), request.labels());
-    let data = data_of(&survey.image.mounts_with(&request.settings), labels);
+    let data = survey.data();
     let footprint = Footprint {
         name,
         settings: &request.settings,

@@ -5,8 +5,7 @@
 use super::survey::Survey;
 use crate::docker::labels;
 use crate::error::{Error, Result};
-use crate::model::VolumeLocation;
-use crate::model::{AnyContainer, ContainerSummary, DataKind, ServiceId};
+use crate::model::{AnyContainer, ContainerSummary, DataKind, ServiceId, VolumeLocation};
 
 /// Whether a volume or a network belongs to another project. With an empty `owner`, it belongs to the operator, who has chosen its name.
 pub fn is_foreign(owner: &str, project: &str) -> bool {

@@ -9,9 +9,7 @@ use super::ports::RequestedPorts;
 use crate::docker::{ContainerId, ContainerKeyBuf, ContainerNameBuf, Parameters};
 use crate::docker::{Labels, Mount, Settings, labels};
 use crate::error::Result;
-use crate::model::Caller;
-use crate::model::Workload;
-use crate::model::{Dependencies, ServiceId, policy, split_temporary};
+use crate::model::{Caller, Dependencies, ServiceId, Workload, policy, split_temporary};
 
 #[derive(Debug)]
 pub struct ContainerRequest {

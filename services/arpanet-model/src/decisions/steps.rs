@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::docker::{ContainerIdBuf, ContainerKey, ContainerName};
 use crate::error::Result;
-use crate::model::Workload;
-use crate::model::{Generation, Member, Order, Place};
+use crate::model::{Generation, Member, Order, Place, Workload};
 
 /// The number of a node's containers that take a step at a time. It is low, because each successor needs memory beside its predecessor.
 const MAX_STEPS_PER_NODE: usize = 2;

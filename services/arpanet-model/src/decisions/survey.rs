@@ -16,7 +16,8 @@ use super::placement::Tie;
 use super::request::ContainerRequest;
 use crate::docker::{Container, ContainerKeyBuf, Json, Mount, Settings, mounts};
 use crate::model::{
-    Found, Node, Nodes, PathLocation, ProjectFiles, Readiness, Removals, VolumeLocation,
+    Data, Found, Node, Nodes, PathLocation, ProjectFiles, Readiness, Removals, VolumeLocation,
+    data_of,
 };
 
 /// A tie to a network or to another container.
@@ -98,6 +99,12 @@ pub struct Survey {
 }
 
 impl Survey {
+    /// Returns the data of the new container, with the anonymous volumes of its image.
+    pub(super) fn data(&self) -> Vec<Data> {
+        let mounts = self.image.mounts_with(&self.request.settings);
+        data_of(&mounts, self.request.labels())
+    }
+
     /// Returns the node and the inspection of the predecessor, unless it is lost.
     pub(super) fn live_predecessor(&self) -> Option<(NodeAddr, &Container)> {
         match &self.predecessor {

@@ -7,8 +7,7 @@ use std::collections::BTreeSet;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
-use super::Workload;
-use super::policy;
+use super::{Workload, policy};
 use crate::docker::{Container, Labels, Mount};
 
 /// The end of a hint for a refusal that an anonymous volume has caused.

@@ -3,9 +3,7 @@
 use arpanet_core::conventions::Suffix;
 use arpanet_core::label;
 
-use super::Generation;
-use super::Workload;
-use super::{Caller, stable_hash};
+use super::{Caller, Generation, Workload, stable_hash};
 use crate::docker::{
     Container, ContainerId, ContainerKey, ContainerName, ContainerNameBuf, Labels, labels,
 };
@@ -169,10 +167,8 @@ pub fn split_temporary_of<'a>(name: &'a str, labels: Labels<'_>) -> Option<(&'a 
 
 /// Returns the [revision](AnyContainer::revision) of a container with these labels.
 pub fn revision_of(all_labels: Labels<'_>) -> String {
-    let (settings, image) = (
-        all_labels.get(labels::CONFIG_HASH),
-        all_labels.get(labels::IMAGE),
-    );
+    let settings = all_labels.get(labels::CONFIG_HASH);
+    let image = all_labels.get(labels::IMAGE);
     format!("{:014x}", stable_hash(&format!("{settings} {image}")))
 }
 

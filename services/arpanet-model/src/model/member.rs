@@ -6,9 +6,7 @@ use arpanet_core::{AppAddr, NodeAddr};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::Caller;
-use super::Workload;
-use super::{AnyContainer, ContainerSummary, Place, addresses};
+use super::{AnyContainer, Caller, ContainerSummary, Place, Workload, addresses};
 use crate::docker::{
     Container, ContainerIdBuf, ContainerKeyBuf, ContainerNameBuf, Json, Labels, Status, labels,
 };

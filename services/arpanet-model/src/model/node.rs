@@ -205,6 +205,17 @@ impl<L: Link> Nodes<L> {
         self.iter().flat_map(Node::containers)
     }
 
+    /// Same as [`containers`](Self::containers), with the node of each.
+    pub fn containers_with_nodes(&self) -> impl Iterator<Item = (&Node<L>, &ContainerSummary)> {
+        self.iter()
+            .flat_map(|node| node.containers().map(move |known| (node, known)))
+    }
+
+    /// Iterates over the last known containers of one node.
+    pub fn containers_on(&self, node: NodeAddr) -> impl Iterator<Item = &ContainerSummary> {
+        self.get(node).into_iter().flat_map(Node::containers)
+    }
+
     /// Returns the last known state of the container with this id, and its node.
     pub fn container(&self, id: &ContainerId) -> Option<(&Node<L>, &ContainerSummary)> {
         (self.iter()).find_map(|node| Some((node, node.inventory.as_ref()?.containers.get(id)?)))

@@ -5,8 +5,7 @@ use std::time::Duration;
 use arpanet_core::label;
 use arpanet_core::relocation::FailoverSettings;
 
-use super::Access;
-use super::Workload;
+use super::{Access, Workload};
 use crate::docker::Labels;
 use crate::error::{Error, Result};
 

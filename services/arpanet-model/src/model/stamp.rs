@@ -7,8 +7,7 @@ use arpanet_core::{AppAddr, NodeAddr, label};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::Caller;
-use super::{Generation, addresses, split_temporary};
+use super::{Caller, Generation, addresses, split_temporary};
 use crate::docker::{ContainerKey, ContainerKeyBuf, Labels, Settings, labels};
 
 /// The parts of a client's request that its engine has not received. It is the value of the label [`labels::REQUEST`].

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arpanet_core::NodeAddr;
-use arpanet_core::application::Cause;
-use arpanet_core::application::ServingState;
+use arpanet_core::application::{Cause, ServingState};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

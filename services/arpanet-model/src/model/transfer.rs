@@ -45,6 +45,11 @@ impl Transfers {
         Self { open, received }
     }
 
+    /// Whether an open transfer has the container with this key.
+    pub fn is_moving(&self, key: &ContainerKey) -> bool {
+        self.open.iter().any(|transfer| transfer.has_container(key))
+    }
+
     /// Whether a volume has arrived on its new node, and its old node still has to remove it.
     pub fn has_leftover(&self, name: &str) -> bool {
         (self.received.iter()).any(|transfer| transfer.volumes.contains(name))

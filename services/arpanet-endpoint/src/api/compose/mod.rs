@@ -20,9 +20,7 @@ use crate::decisions::request::ContainerRequest;
 use crate::docker::{Container, ContainerId, ContainerName, Json, labels};
 use crate::error::Result;
 use crate::files::uploads;
-use crate::model::{
-    AnyContainer, EngineInfo, Member, Place, Transfer, split_temporary_of, temporary_name,
-};
+use crate::model::{AnyContainer, EngineInfo, Member, Place, split_temporary_of, temporary_name};
 use crate::model::{Caller, CallerKind, ContainerSummary, RunState};
 use crate::services::builder::NoteHook;
 use crate::services::replacement::ending::{self, End};
@@ -111,9 +109,8 @@ pub(super) async fn take_known_step(
     let Some((node, known)) = by_id.or_else(by_name) else {
         return false;
     };
-    let is_moving = |moving: &Transfer| moving.has_container(known.key());
     let is_usable =
-        node.is(EngineInfo::responds) && !inventories.transfers().open.iter().any(is_moving);
+        node.is(EngineInfo::responds) && !inventories.transfers().is_moving(known.key());
     let Some(engine) = node.engine.as_ref().filter(|_| is_usable) else {
         return false;
     };

@@ -40,10 +40,8 @@ impl Runs {
         project: &str,
         client: Client,
     ) -> Arc<(String, Client)> {
-        let (mut followers, stream) = (
-            self.followers.lock(),
-            Arc::new((project.to_owned(), client)),
-        );
+        let mut followers = self.followers.lock();
+        let stream = Arc::new((project.to_owned(), client));
         followers.retain(|other| other.strong_count() > 0);
         followers.push(Arc::downgrade(&stream));
         stream

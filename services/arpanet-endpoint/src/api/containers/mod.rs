@@ -20,13 +20,11 @@ use super::compose::command::starts;
 use super::images::containers::translate_inspected;
 use super::networks::ids;
 use super::{Client, DockerApi, compose};
-use crate::docker::{Container, Json, Status};
-use crate::docker::{ContainerName, is_stop_signal};
+use crate::docker::{Container, ContainerName, Json, Status, is_stop_signal};
 use crate::error::Result;
 use crate::files::{copies, uploads};
 use crate::inventory::{Found, Inventories};
-use crate::model::RunState;
-use crate::model::{AnyContainer, Place};
+use crate::model::{AnyContainer, Place, RunState};
 use crate::services::replacement::ending::End;
 use crate::services::replacement::groups;
 use crate::services::replacement::readiness::IsMarkedReady;
@@ -226,10 +224,8 @@ async fn call_live(
 ) -> Result<Response> {
     let (site, inventories) = (&api.services.site, &api.services.inventories);
     let (parameters, is_forced) = (request.parameters(), request.query.is_true("force"));
-    let (live, client) = (
-        Inspected::new(inventories, engine, &container),
-        Client::of(&request),
-    );
+    let live = Inspected::new(inventories, engine, &container);
+    let client = Client::of(&request);
     if ["restart", "kill", "pause", "unpause"].contains(&action)
         && container.workload().has_derived()
     {

@@ -136,7 +136,7 @@ async fn remove(site: &Site, reference: &str) -> Result<Response> {
         }
     }
     let removals = copies.iter().map(|(engine, copy)| {
-        engine.networks.lock().clear();
+        engine.networks.clear();
         let path = format!("/networks/{}", copy["Id"].text());
         engine.json(Request::delete(path))
     });

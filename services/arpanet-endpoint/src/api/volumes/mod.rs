@@ -11,8 +11,7 @@ use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::VolumeSummary;
 use crate::transport::{ClusterLock, Node, Request, Response, proxy, response};
-use crate::volumes::location;
-use crate::volumes::{VolumeLocation, removal};
+use crate::volumes::{VolumeLocation, location, removal};
 
 /// Handles `/volumes/PATH`.
 pub(crate) async fn route(inventories: &Inventories, request: Request) -> Result<Response> {

@@ -10,9 +10,8 @@ use tokio::time::{Instant, sleep};
 
 use super::launch::{LaunchPlan, Verdict};
 use super::listing::{self, Listing};
-use super::members;
-use super::readiness;
 use super::retirement::Retire;
+use super::{members, readiness};
 use crate::decisions::steps::{Action, Situation};
 use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKey};
 use crate::error::{Error, Fault, Result};

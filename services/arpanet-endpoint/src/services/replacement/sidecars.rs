@@ -20,8 +20,7 @@ use crate::model::{ServiceId, temporary_name};
 use crate::services::start::Inspected;
 use crate::services::successor::{self, Changes};
 use crate::services::{Services, recipe};
-use crate::transport::peer_requests;
-use crate::transport::{Engine, Node, RETRY_INTERVAL, Selection};
+use crate::transport::{Engine, RETRY_INTERVAL, Selection, peer_requests};
 
 peer_requests! {
     /// Returns the running sidecars of a container of the receiver, as inspected.
@@ -50,10 +49,8 @@ pub(crate) async fn renew(
     services: Arc<Services>,
     RenewSidecar { container, changes }: RenewSidecar,
 ) -> Result<ContainerIdBuf> {
-    let (site, earlier) = (
-        &services.site,
-        services.site.local.inspect(&container).await?,
-    );
+    let site = &services.site;
+    let earlier = services.site.local.inspect(&container).await?;
     let id = successor::recreate(
         site,
         &earlier,
@@ -81,10 +78,8 @@ pub(crate) async fn take_over(
 
 /// Gives the sidecars that were created with a successor the suffix `next`, and returns their services.
 pub(crate) async fn enlist(engine: &Engine, owner: &ContainerId) -> Result<BTreeSet<ServiceId>> {
-    let (owner, mut services) = (
-        engine.inspect(owner).await.unwrap_or_default(),
-        BTreeSet::new(),
-    );
+    let owner = engine.inspect(owner).await.unwrap_or_default();
+    let mut services = BTreeSet::new();
     for key in Vec::from_iter(owner.labels().sidecars()) {
         let listed = engine.containers(Selection::Key(key)).await?.pop();
         let sidecar =
@@ -153,11 +148,8 @@ pub(super) async fn wait_for_owner(
 ) -> Verdict {
     loop {
         let (nodes, removals) = (inventories.site.nodes(), inventories.removals());
-        let mut neighbours = nodes
-            .get(engine.node)
-            .into_iter()
-            .flat_map(Node::containers);
-        let Some(known) = neighbours.find(|known| means(owner, *known)) else {
+        let is_owner = |known: &&ContainerSummary| means(owner, *known);
+        let Some(known) = nodes.containers_on(engine.node).find(is_owner) else {
             // The inventory lacks an owner that no endpoint has created.
             return match engine.lacks(owner).await {
                 true => Err("has lost its owner".to_owned()),

@@ -21,8 +21,7 @@ use crate::model::{
 };
 use crate::services::Services;
 use crate::services::reconciler::{Duty, Wake};
-use crate::transport::store;
-use crate::transport::{Engine, Nodes, peer_requests};
+use crate::transport::{Engine, Nodes, peer_requests, store};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);

@@ -37,17 +37,15 @@ pub(crate) async fn complete(engine: &Engine, id: &ContainerId) -> Result<()> {
 pub(crate) async fn complete_service(inventories: &Inventories, service: &ServiceId) -> Result<()> {
     let (nodes, removals) = (inventories.site.nodes(), inventories.removals());
     let family = service.to_string();
-    let is_original = |known: &&ContainerSummary| {
+    let is_original = |(_, known): &(&Node, &ContainerSummary)| {
         known.workload().has_derived()
             && known.is_in_unit(service)
             && known.place() == Place::Current
             && !removals.covers(*known)
     };
-    let mut originals = nodes
-        .iter()
-        .filter_map(|node| Some((node.address, node.containers().find(is_original)?)));
-    if let Some((node, original)) = originals.next() {
-        complete(nodes.live_engine(node)?, &original.id).await?;
+    let found = nodes.containers_with_nodes().find(is_original);
+    if let Some((node, original)) = found {
+        complete(nodes.live_engine(node.address)?, &original.id).await?;
     } else if !derived(inventories, &family).is_empty() {
         end_family(inventories, family, &GRACEFUL_REMOVAL, false).await?;
     }

@@ -16,11 +16,9 @@ use crate::docker::{
     ContainerNameBuf, Labels, Settings, Status, labels,
 };
 use crate::error::Error;
-use crate::model::ContainerSummary;
-use crate::model::{AnyContainer, Defect, Generation, means, split_temporary};
+use crate::model::{AnyContainer, ContainerSummary, Defect, Generation, means, split_temporary};
 use crate::services::aside;
-use crate::transport::Nodes;
-use crate::transport::{OpenCall, RECONNECTION_TIME};
+use crate::transport::{Nodes, OpenCall, RECONNECTION_TIME};
 
 /// Compose polls a container twice a second. After this time without a request, it no longer waits for one.
 pub(super) const QUIET_TIME: Duration = Duration::from_millis(1_500);
@@ -355,10 +353,7 @@ impl Journal {
             .chain(self.stopped_dependents());
         let mut waiting = Vec::from_iter(all.filter(|part| !self.requested.contains(part.key())));
         waiting.retain(|part| {
-            let mut own = nodes
-                .get(part.node)
-                .into_iter()
-                .flat_map(|node| node.containers());
+            let mut own = nodes.containers_on(part.node);
             own.any(|known| known.key() == part.key() && !known.is_running)
         });
         waiting

@@ -103,10 +103,8 @@ impl Command {
             .or_insert_with(open_call)
             .caller
             .clone();
-        let (activity, _turn) = (
-            self.begin_activity(),
-            Arc::clone(&self.turn).read_owned().await,
-        );
+        let activity = self.begin_activity();
+        let _turn = Arc::clone(&self.turn).read_owned().await;
         let failure = self.journal.lock().failure.clone();
         failure.map_or(
             Ok(Step {
@@ -209,10 +207,8 @@ impl Step {
 
     /// Records a container that is about to be stopped. Returns false for a sidecar that must keep running.
     pub(in crate::api) fn note_stop(&self, engine: &Engine, container: &Container) -> bool {
-        let (nodes, mut journal) = (
-            self.command().inventories.site.nodes(),
-            self.command().journal.lock(),
-        );
+        let nodes = self.command().inventories.site.nodes();
+        let mut journal = self.command().journal.lock();
         if journal
             .stopped
             .get(container.name())

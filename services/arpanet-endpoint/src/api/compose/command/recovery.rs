@@ -62,11 +62,9 @@ impl Duty for Recoveries {
 
 /// Returns the commands that can have left a container of this node down.
 fn find_unfinished(services: &Services) -> BTreeSet<CommandId> {
-    let (inventory, aside, nodes) = (
-        services.site.inventory(),
-        services.aside.replicas(),
-        services.site.nodes(),
-    );
+    let inventory = services.site.inventory();
+    let aside = services.aside.replicas();
+    let nodes = services.site.nodes();
     let idle = Vec::from_iter(
         inventory
             .containers
@@ -124,15 +122,12 @@ async fn recover(services: &Services, project: &str, caller: &Caller) -> Result<
 
 async fn read_journal(services: &Services, project: &str, caller: &Caller) -> Result<Journal> {
     let (nodes, mut journal) = (services.site.nodes(), Journal::new(Arc::default()));
-    let is_new = |known: &&ContainerSummary| {
+    let is_new = |known: &ContainerSummary| {
         known.labels().get(labels::PROJECT) == project
             && Caller::of(known.labels()).as_ref() == Some(caller)
     };
-    let mut created = Vec::from_iter(nodes.iter().flat_map(|node| {
-        node.containers()
-            .filter(is_new)
-            .map(move |known| (node, known))
-    }));
+    let mut created = Vec::from_iter(nodes.containers_with_nodes());
+    created.retain(|(_, known)| is_new(known));
     created.sort_by_key(|(_, known)| known.placed_at());
     for (node, known) in &created {
         let inspected = async { node.engine.as_ref()?.inspect(&known.id).await.ok() }.await;
@@ -163,10 +158,8 @@ async fn read_journal(services: &Services, project: &str, caller: &Caller) -> Re
             .iter()
             .flat_map(|(engine, list)| list.iter().map(move |listed| (engine, listed))),
     ) {
-        let (is_aside, replica) = (
-            listed.labels().mark_aside(listed.name()),
-            ContainerName::new(listed.name().trim_end_matches(ASIDE_SUFFIX)),
-        );
+        let is_aside = listed.labels().mark_aside(listed.name());
+        let replica = ContainerName::new(listed.name().trim_end_matches(ASIDE_SUFFIX));
         let successor = journal
             .created
             .iter()
@@ -197,10 +190,8 @@ async fn read_journal(services: &Services, project: &str, caller: &Caller) -> Re
                 replica,
                 inspected.settings(),
             );
-            let (has_data, is_resumed) = (
-                !inspected.data().is_empty(),
-                inspected.is_running() && part.owner.is_some(),
-            );
+            let has_data = !inspected.data().is_empty();
+            let is_resumed = inspected.is_running() && part.owner.is_some();
             journal.stopped.insert(
                 replica.to_owned(),
                 Stopped {

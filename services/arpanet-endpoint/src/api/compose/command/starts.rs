@@ -93,10 +93,8 @@ async fn start_early(inventories: &Inventories, engine: &Engine, successor: &Con
     if successor.place() != Place::Next || nodes.containers().any(is_own) {
         return true;
     }
-    let (live, former) = (
-        Inspected::new(inventories, engine, successor),
-        addresses::for_first_start(successor),
-    );
+    let live = Inspected::new(inventories, engine, successor);
+    let former = addresses::for_first_start(successor);
     !successor
         .generation()
         .unwrap_or_default()
@@ -133,10 +131,8 @@ impl Command {
     ///
     /// A predecessor with data has been removed already, and a sidecar is on trial with its owner.
     fn begin_trial(self: &Arc<Self>, engine: &Engine, container: &Container) {
-        let (service, key) = (
-            container.labels().get(labels::SERVICE).to_owned(),
-            container.key().to_owned(),
-        );
+        let service = container.labels().get(labels::SERVICE).to_owned();
+        let key = container.key().to_owned();
         let mut journal = self.journal.lock();
         let can_return = journal
             .stopped
@@ -307,10 +303,8 @@ impl Command {
 
     /// Waits until the new sidecars of a running successor are ready, because it is not complete without them.
     async fn wait_for_sidecars(&self, engine: &Engine, successor: &Container) -> Verdict {
-        let (service, site) = (
-            successor.labels().get(labels::SERVICE),
-            &self.inventories.site,
-        );
+        let service = successor.labels().get(labels::SERVICE);
+        let site = &self.inventories.site;
         let all = Vec::from_iter(self.journal.lock().sidecars_of(service).cloned());
         let mut verdict = Ok(());
         for sidecar in &all {

@@ -12,8 +12,7 @@ use arpanet_core::application::ServingState;
 use futures_util::future::join_all;
 
 use super::Command;
-use super::journal::Created;
-use super::journal::{Journal, Part, Stopped, is_broken};
+use super::journal::{Created, Journal, Part, Stopped, is_broken};
 use crate::decisions::overlap::name_obstacle;
 use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerNameBuf, Status, labels};
 use crate::error::{Fault, Optional, Result};

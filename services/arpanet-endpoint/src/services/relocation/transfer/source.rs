@@ -8,9 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{BeginTransfer, Fetch, Install, MeasureDisk, Reservation, Reserve, Shipment, Started};
-use crate::docker::{
-    Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerNameBuf, labels,
-};
+use crate::docker::{Container, ContainerIdBuf, ContainerKey, ContainerNameBuf, labels};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Disk, Transfer};
@@ -96,14 +94,6 @@ async fn persist<F: Future<Output = Result<T>>, T>(operation: impl Fn() -> F) ->
             }
         }
         sleep(RETRY_INTERVAL).await;
-    }
-}
-
-/// Accepts the failure of a request if a client of the engine has removed its container.
-async fn unless_removed(engine: &Engine, id: &ContainerId, result: Result<()>) -> Result<()> {
-    match result {
-        Err(_) if engine.lacks(id).await => Ok(()),
-        result => result,
     }
 }
 
@@ -260,7 +250,7 @@ impl Departure {
         self.protect(services, target).await?;
         tracing::info!(volumes = ?transfer.volumes, node = %target.name, "stops containers, and moves their volumes");
         for Recipe { id, .. } in self.recipes().into_iter().rev() {
-            unless_removed(engine, id, engine.stop(id).await).await?;
+            engine.unless_removed(id, engine.stop(id).await).await?;
         }
         let mut done = 0;
         for (name, usage) in &mut self.usages {
@@ -278,7 +268,8 @@ impl Departure {
         }
         // A power cut of this host must not revive a writer.
         for Recipe { id, .. } in self.recipes() {
-            unless_removed(engine, id, engine.set_restart_policy(id, None).await).await?;
+            let updated = engine.set_restart_policy(id, None).await;
+            engine.unless_removed(id, updated).await?;
         }
         disk::sync(site).await?;
         self.check_unchanged(site).await?;
@@ -421,7 +412,7 @@ impl Departure {
             let (id, inspected) = (listed.id(), engine.inspect(listed.id()).await?);
             if recipe.settings.has_restart_policy() && !inspected.settings().has_restart_policy() {
                 let restored = engine.set_restart_policy(id, Some(&recipe.settings)).await;
-                unless_removed(engine, id, restored).await?;
+                engine.unless_removed(id, restored).await?;
             }
             let own = start::Inspected::new(inventories, engine, &inspected);
             if *should_run
@@ -466,7 +457,7 @@ impl Departure {
         for key in self.keys() {
             if let Some(listed) = spares::give_up(inventories, key).await? {
                 let removed = engine.remove(listed.id(), RemovalOptions::PLAIN).await;
-                unless_removed(engine, listed.id(), removed).await?;
+                engine.unless_removed(listed.id(), removed).await?;
             }
         }
         for name in self.usages.keys() {

@@ -2,6 +2,8 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 // Each module uses only those before it in this list. A test of `arpanet-core` checks that.
+mod task_subsystem;
+
 pub mod paths;
 
 pub mod host;

@@ -16,9 +16,9 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use prometheus_client::encoding::text::encode;
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use socket2::SockRef;
 use tokio::net::TcpSocket;
@@ -26,6 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::error::ApiError;
 use crate::api::handlers::problems;
+use crate::config::settings::name_of;
 use crate::parts::NodeParts;
 
 /// Clients are not authenticated, and must not exhaust the agent's file descriptors. A further connection replaces the oldest one.
@@ -56,8 +57,7 @@ impl ReportedServices {
                     ("service", service.to_string()),
                     ("passing", is_passing.to_string()),
                 ];
-                let count = i64::try_from(count).unwrap_or(i64::MAX);
-                gauges.get_or_create(&labels).set(count);
+                set_count(&gauges, &labels, count);
             }
         };
         self.0.keys().for_each(|service| set(service, 0, 0));
@@ -150,12 +150,10 @@ pub(crate) async fn render(State(state): State<NodeParts>) -> Result<String, Api
         "Service instances, by service and whether DNS returns them",
         instances,
     );
-    let is_stale: Gauge = Gauge::default();
-    is_stale.set(catalog.is_stale.into());
     registry.register(
         "catalog_stale",
         "Whether the service catalog is unreachable",
-        is_stale,
+        ConstGauge::new(i64::from(catalog.is_stale)),
     );
     let build = Family::<Labels, Gauge>::default();
     build
@@ -172,17 +170,11 @@ pub(crate) async fn render(State(state): State<NodeParts>) -> Result<String, Api
         "Connections and UDP flows that this node has forwarded, by public port and service",
         ingress_connections(cluster).await?,
     );
-    let relayed_bytes: Counter = Counter::default();
-    relayed_bytes.inc_by(
-        state
-            .overlay
-            .relay()
-            .map_or(0, |relay| relay.forwarded_bytes()),
-    );
+    let relay = state.overlay.relay();
     registry.register(
         "relayed_bytes",
         "Bytes that this node has forwarded between other nodes",
-        relayed_bytes,
+        ConstCounter::new(relay.map_or(0, |relay| relay.forwarded_bytes())),
     );
     register_applications(&mut registry, &problems::read_state(&state).await?);
     let mut text = String::new();
@@ -192,6 +184,11 @@ pub(crate) async fn render(State(state): State<NodeParts>) -> Result<String, Api
     Ok(text)
 }
 
+fn set_count(family: &Family<Labels, Gauge>, labels: &Labels, count: usize) {
+    let count = i64::try_from(count).unwrap_or(i64::MAX);
+    family.get_or_create(labels).set(count);
+}
+
 /// The encoder does not escape values, and a name can come from any label of Compose.
 fn label_value(name: &str) -> String {
     name.replace(['"', '\\', '\n'], "_")
@@ -199,22 +196,10 @@ fn label_value(name: &str) -> String {
 
 fn register_applications(registry: &mut Registry, state: &ClusterState) {
     let [problems, running, expected] = [(); 3].map(|()| Family::<Labels, Gauge>::default());
-    let set = |family: &Family<Labels, Gauge>, labels: &Labels, count: usize| {
-        family
-            .get_or_create(labels)
-            .set(i64::try_from(count).unwrap_or(i64::MAX));
-    };
     let found = state.problems();
     for kind in ProblemKind::DEGRADING {
-        let name = serde_json::json!(kind)
-            .as_str()
-            .unwrap_or_default()
-            .to_owned();
-        set(
-            &problems,
-            &vec![("kind", name)],
-            found.iter().filter(|it| it.kind == *kind).count(),
-        );
+        let count = found.iter().filter(|it| it.kind == *kind).count();
+        set_count(&problems, &vec![("kind", name_of(kind))], count);
     }
     for service in &state.applications.services {
         let project = label_value(service.project.as_deref().unwrap_or_default());
@@ -222,15 +207,13 @@ fn register_applications(registry: &mut Registry, state: &ClusterState) {
             ("project", project),
             ("service", label_value(service.short_name())),
         ];
-        set(&running, &labels, service.running);
-        set(&expected, &labels, service.expected);
+        set_count(&running, &labels, service.running);
+        set_count(&expected, &labels, service.expected);
     }
-    let is_degraded: Gauge = Gauge::default();
-    is_degraded.set(found.iter().any(|problem| problem.degrades).into());
     registry.register(
         "degraded",
         "Whether arpanet2 status --check fails",
-        is_degraded,
+        ConstGauge::new(i64::from(found.iter().any(|problem| problem.degrades))),
     );
     registry.register(
         "problems",

@@ -11,8 +11,10 @@ mod responses;
 mod routes;
 mod socket;
 
+use std::sync::Arc;
+
 use arpanet_client::Shutdown;
-use arpanet_core::Cluster;
+use arpanet_core::{Cluster, Deployments};
 use axum::extract::FromRef;
 use axum::middleware::map_response;
 use axum::{Extension, Router};
@@ -26,6 +28,12 @@ use crate::parts::NodeParts;
 impl FromRef<NodeParts> for Cluster {
     fn from_ref(state: &NodeParts) -> Self {
         state.cluster.clone()
+    }
+}
+
+impl FromRef<NodeParts> for Arc<dyn Deployments> {
+    fn from_ref(state: &NodeParts) -> Self {
+        state.deployments()
     }
 }
 

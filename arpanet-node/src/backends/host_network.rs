@@ -4,17 +4,18 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::cluster::{Subsystem, SubsystemContext, WeakCluster};
-use arpanet_core::task::spawn_boxed;
+use arpanet_core::cluster::{SubsystemContext, WeakCluster};
+use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Cluster, Error, ErrorKind, Result};
 use arpanet_macros::async_impl;
 use arpanet_netlink::Namespace;
 use parking_lot::Mutex;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::backends::overlay::RouterHost;
 use crate::host;
+use crate::task_subsystem::TaskSubsystem;
 
 /// Longest delay until the overlay knows a new DNS server of the host, or a network that has no container yet.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,28 +26,31 @@ const RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
 const RECORDS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Passes the networks of the cluster and the DNS servers of the host to the overlay, and the host's own addresses to the cluster.
-#[derive(Debug)]
-pub(crate) struct HostNetworkSubsystem {
-    sources: Sources,
-    /// Whether a conflict fails the start. A member resumes in spite of one.
-    is_new: bool,
-    task: Mutex<Option<AbortOnDropHandle<()>>>,
-}
-
 #[derive(Debug, Clone)]
-struct Sources {
+pub(crate) struct HostNetworkSubsystem {
     router: Arc<dyn RouterHost>,
     /// Set by the start.
     cluster: Arc<Mutex<WeakCluster>>,
+    /// Whether a conflict fails the start. A member resumes in spite of one.
+    is_new: bool,
 }
 
-impl Sources {
+impl HostNetworkSubsystem {
+    /// Starts nothing.
+    pub(crate) fn new(router: Arc<dyn RouterHost>, is_new: bool) -> Self {
+        Self {
+            router,
+            cluster: Arc::default(),
+            is_new,
+        }
+    }
+
     fn cluster(&self) -> Option<Cluster> {
         self.cluster.lock().upgrade()
     }
 
-    /// Applies the current values.
-    async fn refresh(&self) -> Result<()> {
+    /// Applies the current values, and publishes the prefixes of the host. Called before the cluster chooses a subnet.
+    pub(crate) async fn refresh(&self) -> Result<()> {
         let Some(cluster) = self.cluster() else {
             return Ok(());
         };
@@ -76,35 +80,16 @@ impl Sources {
             None => Ok(()),
         }
     }
-}
-
-impl HostNetworkSubsystem {
-    /// Starts nothing.
-    pub(crate) fn new(router: Arc<dyn RouterHost>, is_new: bool) -> Self {
-        Self {
-            sources: Sources {
-                router,
-                cluster: Arc::default(),
-            },
-            is_new,
-            task: Mutex::default(),
-        }
-    }
-
-    /// Publishes the current addresses of the host. Called before the cluster chooses a subnet.
-    pub(crate) async fn refresh(&self) -> Result<()> {
-        self.sources.refresh().await
-    }
 
     /// Returns the current problems; see [`RoutedOverlay::host_problems`](arpanet_router::RoutedOverlay::host_problems).
     pub(crate) async fn problems(&self) -> Result<Vec<Error>> {
-        self.sources.refresh().await?;
-        self.sources.router.host_problems().await
+        self.refresh().await?;
+        self.router.host_problems().await
     }
 
     /// Fails if the host conflicts with a network, flat address or plugin subnet of the cluster.
     async fn reject_conflicts(&self) -> Result<()> {
-        if let Some(cluster) = self.sources.cluster() {
+        if let Some(cluster) = self.cluster() {
             // A conflict in records that arrive later is reported like any other conflict of a running node.
             let _ = timeout(RECORDS_TIMEOUT, wait_for_records(&cluster)).await;
         }
@@ -124,47 +109,37 @@ async fn wait_for_records(cluster: &Cluster) -> Result<()> {
 }
 
 #[async_impl]
-impl Subsystem for HostNetworkSubsystem {
+impl TaskSubsystem for HostNetworkSubsystem {
     fn name(&self) -> &'static str {
         "the host's routes to the cluster"
     }
 
-    async fn start(&self, context: &SubsystemContext) -> Result<()> {
-        *self.sources.cluster.lock() = context.cluster.clone();
+    async fn start(&self, context: &SubsystemContext, tasks: &mut JoinSet<()>) -> Result<()> {
+        *self.cluster.lock() = context.cluster.clone();
         if self.is_new {
             self.reject_conflicts().await?;
         }
-        let sources = self.sources.clone();
+        let this = self.clone();
         let poll = async move {
             loop {
-                if let Err(error) = sources.refresh().await {
+                if let Err(error) = this.refresh().await {
                     tracing::warn!(%error, "could not update the host's routes to the cluster");
                 }
                 sleep(POLL_INTERVAL).await;
             }
         };
-        let sources = self.sources.clone();
+        let this = self.clone();
         let publish = async move {
             loop {
-                if let Err(error) = sources.publish_addresses().await {
+                if let Err(error) = this.publish_addresses().await {
                     tracing::warn!(%error, "could not publish the addresses of the host");
                 }
                 sleep(ADDRESS_INTERVAL).await;
             }
         };
-        let both = async {
+        tasks.spawn_boxed(async {
             tokio::join!(poll, publish);
-        };
-        *self.task.lock() = Some(AbortOnDropHandle::new(spawn_boxed(both)));
-        Ok(())
-    }
-
-    async fn stop(&self) -> Result<()> {
-        let task = self.task.lock().take();
-        if let Some(task) = task {
-            task.abort();
-            let _ = task.await;
-        }
+        });
         Ok(())
     }
 }

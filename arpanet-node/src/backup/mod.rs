@@ -6,7 +6,6 @@
 mod archive;
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
@@ -23,7 +22,7 @@ use crate::backends::consul::snapshot;
 use crate::config::settings::DiscoveryKind;
 use crate::state::files::{create_dir, file_error, if_exists, remove_dir, remove_file};
 use crate::state::json_files::NodeState;
-use crate::state::migration;
+use crate::state::{migration, records};
 
 const NODE: &str = "state/node.json";
 const RECORDS: &str = "state/records/";
@@ -36,15 +35,11 @@ const MAX_READS: usize = 100;
 type Files = BTreeMap<String, Vec<u8>>;
 
 /// The backup of a node. It contains the cluster key and the private key of the node.
+#[derive(derive_more::Debug)]
+#[debug("{:?}", files.keys())]
 pub struct Backup {
     files: Files,
     state: NodeState,
-}
-
-impl std::fmt::Debug for Backup {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_list().entries(self.files.keys()).finish()
-    }
 }
 
 /// Returns the state files except the records. `node.json` is last, because it makes the host a member.
@@ -68,12 +63,8 @@ fn archive_name(paths: &Paths, path: &Path) -> String {
 }
 
 fn read_state(paths: &Paths) -> Result<Files> {
-    let directory = paths.records_dir();
-    let records = if_exists(fs::read_dir(&directory)).map_err(file_error("read", &directory))?;
     let mut all = state_files(paths).to_vec();
-    for entry in records.into_iter().flatten() {
-        all.push(entry.map_err(file_error("read", &directory))?.path());
-    }
+    all.extend(records::list_files(&paths.records_dir())?);
     let mut files = Files::new();
     for path in all {
         if path

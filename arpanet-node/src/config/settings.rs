@@ -146,15 +146,6 @@ pub enum DnsKind {
     Consul,
 }
 
-impl DnsKind {
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::Watch => "watch",
-            Self::Consul => "consul",
-        }
-    }
-}
-
 /// The container runtime.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
@@ -165,4 +156,10 @@ pub enum RuntimeKind {
     Process,
     /// Containers of a Docker engine
     Docker,
+}
+
+/// Returns the serialized name of an enum's variant.
+pub(crate) fn name_of(variant: impl Serialize) -> String {
+    let name = serde_json::to_value(variant).unwrap_or_default();
+    name.as_str().unwrap_or_default().to_owned()
 }

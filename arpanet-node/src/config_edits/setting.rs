@@ -7,11 +7,10 @@ use arpanet_core::{Error, ErrorKind, HostName, Result};
 use arpanet_netlink::TransportProtocol;
 use arpanet_util::dual_stack::canonical;
 use arpanet_wireguard::tunnel::kernel_has_wireguard;
-use serde::Serialize;
 
 use crate::HostConfig;
 use crate::config::settings::{
-    DiscoveryKind, DnsKind, OverlayKind, RuntimeKind, StackKind, TunnelMode,
+    DiscoveryKind, DnsKind, OverlayKind, RuntimeKind, StackKind, TunnelMode, name_of,
 };
 use crate::host::{is_underlay_address, require_free_port};
 use crate::process::start_protocol::NodeSpec;
@@ -170,11 +169,6 @@ impl Setting {
 
 fn refuse<T>(reason: impl Into<String>, hint: impl Into<String>) -> Result<T> {
     Err(Error::new(ErrorKind::InvalidInput, reason).with_hint(hint))
-}
-
-fn name_of(choice: impl Serialize) -> String {
-    let name = serde_json::to_value(choice).unwrap_or_default();
-    name.as_str().unwrap_or_default().to_owned()
 }
 
 fn configured_runtime(config: &HostConfig) -> Option<RuntimeKind> {

@@ -103,14 +103,6 @@ impl EndpointSubsystem {
         let running = self.running.lock().await;
         running.as_ref().map(|it| Arc::clone(&it.endpoint))
     }
-
-    /// See [`Endpoint::missing_data`].
-    pub(crate) async fn missing_data(&self) -> Result<Vec<String>> {
-        match self.endpoint().await {
-            Some(endpoint) => endpoint.missing_data().await,
-            None => Ok(Vec::new()),
-        }
-    }
 }
 
 #[async_impl]

@@ -7,15 +7,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use arpanet_core::blocking::run_blocking;
-use arpanet_core::cluster::{NodeResources, Subsystem, SubsystemContext};
+use arpanet_core::cluster::{NodeResources, SubsystemContext};
 use arpanet_core::runtime::ContainerState;
 use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Cluster, Error, Result};
 use arpanet_docker::DockerConfig;
 use arpanet_macros::async_impl;
-use tokio::sync::Mutex;
+use futures_util::FutureExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::task_subsystem::TaskSubsystem;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// A publication and its acknowledgement take about 600 bytes per node. With this pause per node, they stay below 10 % of idle gossip.
@@ -29,39 +31,22 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Publishes the [`NodeResources`] of this host.
 #[derive(Debug)]
 pub(crate) struct ResourceReporter {
-    state_dir: PathBuf,
-    engine: Option<DockerConfig>,
-    task: Mutex<JoinSet<Result<()>>>,
-}
-
-impl ResourceReporter {
-    /// The disk is that of the engine's data, or else that of the state directory.
-    pub(crate) fn new(state_dir: &Path, engine: Option<&DockerConfig>) -> Self {
-        Self {
-            state_dir: state_dir.to_owned(),
-            engine: engine.cloned(),
-            task: Mutex::default(),
-        }
-    }
+    /// Selects the disk, unless the engine has a directory for its data.
+    pub(crate) state_dir: PathBuf,
+    pub(crate) engine: Option<DockerConfig>,
 }
 
 #[async_impl]
-impl Subsystem for ResourceReporter {
+impl TaskSubsystem for ResourceReporter {
     fn name(&self) -> &'static str {
         "the reports of capacity"
     }
 
-    async fn start(&self, context: &SubsystemContext) -> Result<()> {
-        let mut task = self.task.lock().await;
-        task.shutdown().await;
+    async fn start(&self, context: &SubsystemContext, tasks: &mut JoinSet<()>) -> Result<()> {
         if let Some(cluster) = context.cluster.upgrade() {
-            task.spawn_boxed(report(cluster, self.state_dir.clone(), self.engine.clone()));
+            let reports = report(cluster, self.state_dir.clone(), self.engine.clone());
+            tasks.spawn_boxed(reports.map(drop));
         }
-        Ok(())
-    }
-
-    async fn stop(&self) -> Result<()> {
-        self.task.lock().await.shutdown().await;
         Ok(())
     }
 }

@@ -13,7 +13,7 @@ use arpanet_core::addr::{CALL_PORT, DOCKER_ENDPOINT_PORT};
 use arpanet_core::cluster::{ClusterBuilder, Subsystem};
 use arpanet_core::{Cluster, DatagramTransport, Discovery, Overlay, Prober, Result, Runtime};
 use arpanet_docker::DockerRuntime;
-use arpanet_endpoint::EndpointConfig;
+use arpanet_endpoint::{Endpoint, EndpointConfig};
 use arpanet_gossip::{GossipConfig, GossipDiscovery};
 use arpanet_join::{JoinAdmission, JoinConfig, NodeIdentity};
 use arpanet_process::ProcessRuntime;
@@ -41,6 +41,7 @@ use crate::host::resources::ResourceReporter;
 use crate::process::descriptor_store::DescriptorStore;
 use crate::state::json_files::{MembershipFile, NodeState, load_or_create_identity};
 use crate::state::operator::OperatorState;
+use crate::task_subsystem::with_tasks;
 
 /// An engine that takes longer to respond is considered to be starting.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -118,15 +119,12 @@ impl NodeParts {
         // The other subsystems can wait for members that only a relay reaches.
         if let Some((search, relay)) = peer_search.as_ref().zip(overlay.status.relay()) {
             let gossip = Arc::clone(&search.gossip);
-            cluster = cluster.subsystem(Arc::new(RelaySubsystem::new(
-                settings.node.address,
-                gossip,
-                relay,
-            )));
+            let relays = RelaySubsystem::new(settings.node.address, gossip, relay);
+            cluster = cluster.subsystem(with_tasks(Arc::new(relays)));
         }
         let router = overlay.router;
         let host_network = Arc::new(HostNetworkSubsystem::new(Arc::clone(&router), is_new));
-        cluster = cluster.subsystem(Arc::clone(&host_network) as _);
+        cluster = cluster.subsystem(with_tasks(Arc::clone(&host_network)));
         let mut consul = None;
         if let Some(setup) = &settings.consul {
             let subsystem;
@@ -153,7 +151,7 @@ impl NodeParts {
         cluster = cluster
             .transport(Arc::clone(&calls) as _)
             .subsystem(Arc::clone(&certificates) as _)
-            .subsystem(Arc::new(CallServer::new(calls)));
+            .subsystem(with_tasks(Arc::new(CallServer(calls))));
         let (mut docker_networks, mut endpoint) = (None, None);
         if let Some(docker) = &settings.docker {
             let driver = Arc::new(NetworkDriverSubsystem::new(
@@ -190,14 +188,17 @@ impl NodeParts {
                 .subsystem(Arc::new(api));
             docker_networks = Some(driver);
         } else {
-            cluster = cluster.subsystem(Arc::new(ApplicationObserver::default()));
+            cluster = cluster.subsystem(with_tasks(Arc::new(ApplicationObserver)));
         }
-        let resources = ResourceReporter::new(paths.state_dir(), settings.runtime.engine());
+        let resources = ResourceReporter {
+            state_dir: paths.state_dir().to_owned(),
+            engine: settings.runtime.engine().cloned(),
+        };
         let others = peer_search
             .iter()
             .map(|search| Arc::clone(search) as Arc<dyn Subsystem>);
         let others = others
-            .chain([Arc::new(resources) as _])
+            .chain([with_tasks(Arc::new(resources))])
             .chain(layers.subsystems.clone());
         Ok(Self {
             cluster: others.fold(cluster, ClusterBuilder::subsystem).build()?,
@@ -214,6 +215,11 @@ impl NodeParts {
             process_runtime,
             is_embedded: settings.service_manager.is_none(),
         })
+    }
+
+    /// Returns `None` without a Docker engine, and while the node is not running.
+    pub(crate) async fn running_endpoint(&self) -> Option<Arc<Endpoint>> {
+        self.endpoint.as_ref()?.endpoint().await
     }
 
     /// Returns the address families of all members. `None` if this node does not track them.

@@ -6,4 +6,4 @@ pub mod json_files;
 pub mod migration;
 pub(crate) mod operator;
 pub(crate) mod peers;
-mod records;
+pub(crate) mod records;

@@ -23,7 +23,7 @@ pub(crate) struct RecordFiles {
     saved: Option<SharedRecords>,
 }
 
-fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
+pub(crate) fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let entries = if_exists(fs::read_dir(directory)).map_err(file_error("read", directory))?;
     let paths = entries.into_iter().flatten().map(|entry| Ok(entry?.path()));
     let paths: std::io::Result<Vec<PathBuf>> = paths.collect();

@@ -1,5 +1,7 @@
 //! The service API.
 
+use std::sync::Arc;
+
 use arpanet_client::{
     ImageQuery, InteractiveCommand, LogQuery, OperationLine, RemovalQuery, ScaleRequest, SpecQuery,
     UPGRADE_PROTOCOL,
@@ -9,7 +11,7 @@ use arpanet_core::deployment::{
     PastVersion, ReplicaUsage, Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update,
     VolumeStatus,
 };
-use arpanet_core::{Error, ErrorKind};
+use arpanet_core::{Deployments, Error, ErrorKind};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{FromRequest, Path, Query, Request, State};
@@ -26,7 +28,6 @@ use super::containers::{log_options, relay_after};
 use crate::api::error::{ApiError, ApiResult};
 use crate::api::openapi::{Description, Input};
 use crate::api::responses::{JsonLines, Upgrade};
-use crate::parts::NodeParts;
 
 /// A JSON request body that contains a spec. Users type these, so a rejection includes the error of the parser.
 pub(crate) struct WithSpec<T>(T);
@@ -137,6 +138,7 @@ fn invalid_request(mistake: &str, hint: &str) -> Error {
     Error::new(ErrorKind::InvalidInput, message).with_hint(hint)
 }
 
+type Api = State<Arc<dyn Deployments>>;
 type Progress = Result<JsonLines<OperationLine<ApplyEvent, Applied>>, ApiError>;
 
 /// The project and the service.
@@ -160,140 +162,117 @@ where
     }))
 }
 
-pub(crate) async fn apply(
-    State(node): State<NodeParts>,
-    WithSpec(request): WithSpec<ApplyRequest>,
-) -> Progress {
-    Ok(stream_lines(node.deployments().apply_with(&request).await?))
+pub(crate) async fn apply(api: Api, WithSpec(request): WithSpec<ApplyRequest>) -> Progress {
+    Ok(stream_lines(api.apply_with(&request).await?))
 }
 
 pub(crate) async fn scale(
-    State(node): State<NodeParts>,
+    api: Api,
     path: ServicePath,
     Json(request): Json<ScaleRequest>,
 ) -> Progress {
     Ok(stream_lines(
-        node.deployments()
-            .scale(&name(path), request.replicas)
-            .await?,
+        api.scale(&name(path), request.replicas).await?,
     ))
 }
 
-pub(crate) async fn stop(State(node): State<NodeParts>, path: ServicePath) -> Progress {
-    Ok(stream_lines(node.deployments().stop(&name(path)).await?))
+pub(crate) async fn stop(api: Api, path: ServicePath) -> Progress {
+    Ok(stream_lines(api.stop(&name(path)).await?))
 }
 
-pub(crate) async fn start(State(node): State<NodeParts>, path: ServicePath) -> Progress {
-    Ok(stream_lines(node.deployments().start(&name(path)).await?))
+pub(crate) async fn start(api: Api, path: ServicePath) -> Progress {
+    Ok(stream_lines(api.start(&name(path)).await?))
 }
 
-pub(crate) async fn restart(State(node): State<NodeParts>, path: ServicePath) -> Progress {
-    Ok(stream_lines(node.deployments().restart(&name(path)).await?))
+pub(crate) async fn restart(api: Api, path: ServicePath) -> Progress {
+    Ok(stream_lines(api.restart(&name(path)).await?))
 }
 
-pub(crate) async fn usage(
-    State(node): State<NodeParts>,
-    path: ServicePath,
-) -> ApiResult<Vec<ReplicaUsage>> {
-    Ok(Json(node.deployments().usage(&name(path)).await?))
+pub(crate) async fn usage(api: Api, path: ServicePath) -> ApiResult<Vec<ReplicaUsage>> {
+    Ok(Json(api.usage(&name(path)).await?))
 }
 
-pub(crate) async fn list(State(node): State<NodeParts>) -> ApiResult<Vec<Deployment>> {
-    Ok(Json(node.deployments().list().await?))
+pub(crate) async fn list(api: Api) -> ApiResult<Vec<Deployment>> {
+    Ok(Json(api.list().await?))
 }
 
-pub(crate) async fn get(State(node): State<NodeParts>, path: ServicePath) -> ApiResult<Deployment> {
-    Ok(Json(node.deployments().get(&name(path)).await?))
+pub(crate) async fn get(api: Api, path: ServicePath) -> ApiResult<Deployment> {
+    Ok(Json(api.get(&name(path)).await?))
 }
 
 pub(crate) async fn logs(
-    State(node): State<NodeParts>,
+    api: Api,
     path: ServicePath,
     Query(query): Query<LogQuery>,
 ) -> Result<JsonLines<LogLine>, ApiError> {
-    let lines = node
-        .deployments()
-        .logs(&name(path), log_options(&query))
-        .await?;
+    let lines = api.logs(&name(path), log_options(&query)).await?;
     Ok(JsonLines::until_error(lines))
 }
 
 pub(crate) async fn past_logs(
-    State(node): State<NodeParts>,
+    api: Api,
     Path((project, service, version)): Path<(String, String, PastVersion)>,
 ) -> Result<JsonLines<LogLine>, ApiError> {
     let name = name(Path((project, service)));
-    let lines = node.deployments().past_logs(&name, version).await?;
+    let lines = api.past_logs(&name, version).await?;
     Ok(JsonLines::new(stream::iter(lines)))
 }
 
 pub(crate) async fn spec(
-    State(node): State<NodeParts>,
+    api: Api,
     path: ServicePath,
     Query(query): Query<SpecQuery>,
 ) -> ApiResult<ServiceSpec> {
-    Ok(Json(
-        node.deployments().spec(&name(path), query.secrets).await?,
-    ))
+    Ok(Json(api.spec(&name(path), query.secrets).await?))
 }
 
-pub(crate) async fn history(
-    State(node): State<NodeParts>,
-    path: ServicePath,
-) -> ApiResult<Vec<Revision>> {
-    Ok(Json(node.deployments().history(&name(path)).await?))
+pub(crate) async fn history(api: Api, path: ServicePath) -> ApiResult<Vec<Revision>> {
+    Ok(Json(api.history(&name(path)).await?))
 }
 
 pub(crate) async fn rollback(
-    State(node): State<NodeParts>,
+    api: Api,
     path: ServicePath,
     RollbackBody(request): RollbackBody,
 ) -> Progress {
-    let operation = node.deployments().rollback(&name(path), &request).await?;
+    let operation = api.rollback(&name(path), &request).await?;
     Ok(stream_lines(operation))
 }
 
 pub(crate) async fn remove(
-    State(node): State<NodeParts>,
+    api: Api,
     path: ServicePath,
     Query(query): Query<RemovalQuery>,
 ) -> ApiResult<ServiceRemoval> {
-    Ok(Json(
-        node.deployments()
-            .remove(&name(path), query.volumes)
-            .await?,
-    ))
+    Ok(Json(api.remove(&name(path), query.volumes).await?))
 }
 
 pub(crate) async fn run(
-    State(node): State<NodeParts>,
+    api: Api,
     WithSpec(request): WithSpec<CommandRequest>,
 ) -> Result<JsonLines<OperationLine<LogLine, i32>>, ApiError> {
-    Ok(stream_lines(node.deployments().run(&request).await?))
+    Ok(stream_lines(api.run(&request).await?))
 }
 
 pub(crate) async fn run_interactive(
-    State(node): State<NodeParts>,
+    api: Api,
     WithUpgrade(body, upgrade): WithUpgrade<InteractiveCommand>,
 ) -> Result<Upgrade, ApiError> {
-    let exec = node
-        .deployments()
-        .run_interactive(&body.request, body.terminal)
-        .await?;
+    let exec = api.run_interactive(&body.request, body.terminal).await?;
     Ok(relay_after(upgrade, exec))
 }
 
 pub(crate) async fn exec(
-    State(node): State<NodeParts>,
+    api: Api,
     path: ServicePath,
     WithUpgrade(request, upgrade): WithUpgrade<ExecRequest>,
 ) -> Result<Upgrade, ApiError> {
-    let exec = node.deployments().exec(&name(path), &request).await?;
+    let exec = api.exec(&name(path), &request).await?;
     Ok(relay_after(upgrade, exec))
 }
 
 pub(crate) async fn upload_image(
-    State(node): State<NodeParts>,
+    api: Api,
     Query(query): Query<ImageQuery>,
     body: Body,
 ) -> ApiResult<String> {
@@ -301,20 +280,13 @@ pub(crate) async fn upload_image(
         .into_data_stream()
         .map_err(std::io::Error::other)
         .boxed();
-    Ok(Json(
-        node.deployments()
-            .upload_image(&query.name, archive)
-            .await?,
-    ))
+    Ok(Json(api.upload_image(&query.name, archive).await?))
 }
 
-pub(crate) async fn list_volumes(State(node): State<NodeParts>) -> ApiResult<Vec<VolumeStatus>> {
-    Ok(Json(node.deployments().volumes().await?))
+pub(crate) async fn list_volumes(api: Api) -> ApiResult<Vec<VolumeStatus>> {
+    Ok(Json(api.volumes().await?))
 }
 
-pub(crate) async fn remove_volume(
-    State(node): State<NodeParts>,
-    Path(name): Path<String>,
-) -> ApiResult<()> {
-    Ok(Json(node.deployments().remove_volume(&name).await?))
+pub(crate) async fn remove_volume(api: Api, Path(name): Path<String>) -> ApiResult<()> {
+    Ok(Json(api.remove_volume(&name).await?))
 }

@@ -16,11 +16,7 @@ use crate::api::responses::{JsonLines, VolumeArchive};
 use crate::parts::NodeParts;
 
 async fn endpoint(node: &NodeParts) -> Result<Arc<Endpoint>, Error> {
-    let endpoint = match &node.endpoint {
-        Some(subsystem) => subsystem.endpoint().await,
-        None => None,
-    };
-    endpoint.ok_or_else(|| {
+    node.running_endpoint().await.ok_or_else(|| {
         Error::new(
             ErrorKind::Unavailable,
             "this node serves no cluster endpoint",

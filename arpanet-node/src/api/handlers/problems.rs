@@ -73,7 +73,7 @@ pub(crate) async fn list_applications(State(cluster): State<Cluster>) -> Json<Ap
 }
 
 pub(crate) async fn list_missing_data(State(node): State<NodeParts>) -> ApiResult<Vec<String>> {
-    Ok(Json(match &node.endpoint {
+    Ok(Json(match node.running_endpoint().await {
         Some(endpoint) => endpoint.missing_data().await?,
         None => Vec::new(),
     }))

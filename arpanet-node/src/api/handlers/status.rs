@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use crate::api::error::ApiResult;
 use crate::api::handlers::services::to_listed_services;
+use crate::config::settings::name_of;
 use crate::parts::NodeParts;
 
 /// The status must be available while weave or Consul hang.
@@ -79,7 +80,7 @@ pub(super) async fn details(state: &NodeParts, host_problems: &[Error]) -> Resul
                 .runtime()
                 .map_or("none", |runtime| runtime.name())
                 .to_owned(),
-            dns: state.dns.kind().name().to_owned(),
+            dns: name_of(state.dns.kind()),
         },
         version: env!("CARGO_PKG_VERSION").to_owned(),
         cluster: membership.cluster.to_string(),

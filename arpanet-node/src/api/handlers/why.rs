@@ -16,7 +16,7 @@ use arpanet_client::{Diagnosis, WhyQuery};
 use arpanet_core::discovery::{Instance, MemberState};
 use arpanet_core::roster::Roster;
 use arpanet_core::why::{self, NetworkSnapshot, StepOutcome, TraceStage, TraceStep};
-use arpanet_core::{AppNet, Cluster, Error, NodeAddr, Result, SystemSubnet};
+use arpanet_core::{AppNet, Cluster, Error, NodeAddr, SystemSubnet};
 use axum::Json;
 use axum::extract::{Query, State};
 use futures_util::future::join_all;
@@ -40,10 +40,6 @@ pub(crate) async fn diagnose_path(
     State(parts): State<NodeParts>,
     Query(query): Query<WhyQuery>,
 ) -> ApiResult<Diagnosis> {
-    Ok(Json(diagnose(&parts, &query).await?))
-}
-
-async fn diagnose(parts: &NodeParts, query: &WhyQuery) -> Result<Diagnosis> {
     reject_ipv6(&query.from)?;
     let target = Target::parse(&query.to)?;
     let cluster = &parts.cluster;
@@ -63,7 +59,7 @@ async fn diagnose(parts: &NodeParts, query: &WhyQuery) -> Result<Diagnosis> {
         families,
     };
     if let Some(diagnosis) = ingress::diagnose(&state, &query.from, &target).await? {
-        return Ok(diagnosis);
+        return Ok(Json(diagnosis));
     }
     let sender = Sender::find(&state, &query.from).await?;
     let name = TargetName::new(&state, target.host);
@@ -81,19 +77,19 @@ async fn diagnose(parts: &NodeParts, query: &WhyQuery) -> Result<Diagnosis> {
     // A client can get any of the addresses, so a failing one is shown.
     if let Some(mut path) = paths.into_iter().min_by_key(|path| path.is_reachable) {
         path.steps.splice(..0, steps);
-        return Ok(path);
+        return Ok(Json(path));
     }
     // DNS excludes the instances of unreachable nodes.
     let from = first_address(&sender);
     let receivers = name.instances.iter().map(|instance| instance.node);
     let receivers: Vec<_> = receivers.sorted().dedup().collect();
     explain_mismatch(&mut steps, state.mismatch(from, &receivers));
-    Ok(Diagnosis {
+    Ok(Json(Diagnosis {
         from,
         to: None,
         steps,
         is_reachable: false,
-    })
+    }))
 }
 
 /// Counts the addresses of a name that work, if there are several and packets were sent.

@@ -8,9 +8,8 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::sync::Arc;
 
-use arpanet_consul::agent::{SpawnFn, allow_rejoin};
+use arpanet_consul::agent::allow_rejoin;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_docker::{SidecarConfig, SidecarContainer};
 use arpanet_netlink::Namespace;
@@ -83,7 +82,8 @@ impl ConsulContainer {
         })
     }
 
-    fn spawn(&self, router: &Path, command: &mut Command) -> io::Result<Child> {
+    /// Starts a command in the container and in the network namespace of the router.
+    pub(super) fn spawn(&self, router: &Path, command: &mut Command) -> io::Result<Child> {
         let start = async {
             if !self.directory.join("data").exists() {
                 // The container and its volume belong to an earlier node.
@@ -110,11 +110,6 @@ impl ConsulContainer {
                 command.spawn()
             })
             .map_err(io::Error::other)?
-    }
-
-    /// Returns a function that starts commands in the container and in the network namespace of the router.
-    pub(super) fn spawner(self: Arc<Self>, router: PathBuf) -> SpawnFn {
-        Arc::new(move |command| self.spawn(&router, command))
     }
 }
 

@@ -18,31 +18,22 @@ pub(crate) enum ConsulInstallation {
     Container(Arc<ConsulContainer>),
 }
 
-#[derive(Debug, PartialEq, Eq)]
-enum InstallationChoice<'a> {
-    Program,
-    Image(&'a str),
-}
-
+/// Returns `None` for the program.
+///
 /// Prefers a configured image, then a configured program, then the container of an earlier start, then a program in `PATH`.
-fn choose(
+fn choose_image(
     image: Option<&str>,
     is_program_configured: bool,
     is_program_in_path: bool,
     has_docker: bool,
     was_container: bool,
-) -> InstallationChoice<'_> {
-    match image {
-        Some(image) => InstallationChoice::Image(image),
-        None if is_program_configured => InstallationChoice::Program,
-        None if was_container && has_docker => InstallationChoice::Image(DEFAULT_IMAGE),
-        None if !is_program_in_path && has_docker => InstallationChoice::Image(DEFAULT_IMAGE),
-        None => InstallationChoice::Program,
-    }
+) -> Option<&str> {
+    let needs_image = !is_program_configured && (was_container || !is_program_in_path);
+    image.or((needs_image && has_docker).then_some(DEFAULT_IMAGE))
 }
 
-fn choose_for_host(config: &HostConfig, runtime: RuntimeKind) -> InstallationChoice<'_> {
-    choose(
+fn image_for_host(config: &HostConfig, runtime: RuntimeKind) -> Option<&str> {
+    choose_image(
         config.consul_image.as_deref(),
         config.consul.is_some(),
         host::find_consul(None).is_ok(),
@@ -54,10 +45,7 @@ fn choose_for_host(config: &HostConfig, runtime: RuntimeKind) -> InstallationCho
 /// Returns the image in which this host would run Consul, or `None` if it would run the program.
 #[must_use]
 pub fn consul_image(config: &HostConfig) -> Option<&str> {
-    match choose_for_host(config, config.runtime_kind()) {
-        InstallationChoice::Image(image) => Some(image),
-        InstallationChoice::Program => None,
-    }
+    image_for_host(config, config.runtime_kind())
 }
 
 impl ConsulInstallation {
@@ -68,16 +56,14 @@ impl ConsulInstallation {
     /// Docker.
     pub(crate) fn from_config(config: &HostConfig, runtime: RuntimeKind) -> Result<Self> {
         let has_docker = runtime == RuntimeKind::Docker;
-        match choose_for_host(config, runtime) {
-            InstallationChoice::Program => {
-                host::find_consul(config.consul.as_deref()).map(Self::Program)
-            }
-            InstallationChoice::Image(_) if !has_docker => {
+        match image_for_host(config, runtime) {
+            None => host::find_consul(config.consul.as_deref()).map(Self::Program),
+            Some(_) if !has_docker => {
                 let message = "consul in a container needs a docker engine";
                 Err(Error::new(ErrorKind::InvalidInput, message)
                     .with_hint("remove consul_image from config.toml, or use --runtime docker"))
             }
-            InstallationChoice::Image(image) => {
+            Some(image) => {
                 let container = ConsulContainer::new(config, image)?;
                 Ok(Self::Container(Arc::new(container)))
             }
@@ -113,7 +99,10 @@ impl ConsulInstallation {
         let router = router.to_owned();
         match self {
             Self::Program(_) => super::spawn_in_router(router),
-            Self::Container(container) => Arc::clone(container).spawner(router),
+            Self::Container(container) => {
+                let container = Arc::clone(container);
+                Arc::new(move |command| container.spawn(&router, command))
+            }
         }
     }
 }
@@ -124,16 +113,15 @@ mod tests {
 
     #[test]
     fn prefers_a_program_unless_an_image_is_configured() {
-        use InstallationChoice::{Image, Program};
         for (image, is_configured, is_in_path, has_docker, was_container, expected) in [
-            (Some("own:1"), true, true, true, false, Image("own:1")),
-            (None, true, false, true, true, Program),
-            (None, false, true, true, false, Program),
-            (None, false, false, true, false, Image(DEFAULT_IMAGE)),
-            (None, false, true, true, true, Image(DEFAULT_IMAGE)),
-            (None, false, false, false, true, Program),
+            (Some("own:1"), true, true, true, false, Some("own:1")),
+            (None, true, false, true, true, None),
+            (None, false, true, true, false, None),
+            (None, false, false, true, false, Some(DEFAULT_IMAGE)),
+            (None, false, true, true, true, Some(DEFAULT_IMAGE)),
+            (None, false, false, false, true, None),
         ] {
-            let choice = choose(image, is_configured, is_in_path, has_docker, was_container);
+            let choice = choose_image(image, is_configured, is_in_path, has_docker, was_container);
             assert_eq!(choice, expected);
         }
     }

@@ -20,13 +20,13 @@ use std::time::Duration;
 use arpanet_consul::agent::{ConsulAgentConfig, SpawnFn};
 use arpanet_consul::{ConsulAgent, ConsulConfig, ConsulDiscovery, ConsulKeyValue, ManagedConsul};
 use arpanet_core::addr::CONSUL_HTTP_PORT;
-use arpanet_core::cluster::{ClusterBuilder, Subsystem, SubsystemContext};
+use arpanet_core::cluster::{ClusterBuilder, SubsystemContext};
 use arpanet_core::discovery::LayeredDiscovery;
 use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Discovery, Error, ErrorKind, Result};
 use arpanet_macros::async_impl;
 use arpanet_netlink::{Namespace, TransportProtocol, process_using_port};
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use self::installation::ConsulInstallation;
@@ -38,6 +38,7 @@ use crate::backends::consul::settings::ConsulSettings;
 use crate::config::HostConfig;
 use crate::config::settings::RuntimeKind;
 use crate::host::resolv_conf::ResolvConf;
+use crate::task_subsystem::{TaskSubsystem, with_tasks};
 
 /// Consul's port for requests to servers.
 const RPC_PORT: u16 = 8300;
@@ -130,12 +131,11 @@ impl ConsulSetup {
             agent,
             users: self.users,
             has_tls: self.agent.tls.is_some(),
-            tasks: Mutex::default(),
         });
         let cluster = cluster
             .discovery(Arc::new(discovery))
             .key_value(Arc::new(ConsulKeyValue::new(self.client.clone())?))
-            .subsystem(Arc::clone(&subsystem) as _);
+            .subsystem(with_tasks(Arc::clone(&subsystem)));
         Ok((cluster, subsystem))
     }
 }
@@ -171,20 +171,17 @@ pub(crate) struct ConsulSubsystem {
     agent: Arc<ConsulAgent>,
     users: AllowedUsers,
     has_tls: bool,
-    tasks: Mutex<JoinSet<()>>,
 }
 
 #[async_impl]
-impl Subsystem for ConsulSubsystem {
+impl TaskSubsystem for ConsulSubsystem {
     fn name(&self) -> &'static str {
         "consul"
     }
 
-    async fn start(&self, context: &SubsystemContext) -> Result<()> {
+    async fn start(&self, context: &SubsystemContext, tasks: &mut JoinSet<()>) -> Result<()> {
         let info = &context.membership.local_node;
         let node = info.node;
-        let mut tasks = self.tasks.lock().await;
-        tasks.shutdown().await;
         // The node serves DNS itself.
         let mut ports = vec![SERF_PORT, CONSUL_HTTP_PORT];
         ports.extend(info.role.admits().then_some(RPC_PORT));
@@ -212,11 +209,6 @@ impl Subsystem for ConsulSubsystem {
             Err(error) if error.kind() == ErrorKind::Unsupported => {}
             Err(error) => return Err(error),
         }
-        Ok(())
-    }
-
-    async fn stop(&self) -> Result<()> {
-        self.tasks.lock().await.shutdown().await;
         Ok(())
     }
 }

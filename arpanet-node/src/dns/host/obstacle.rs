@@ -1,6 +1,5 @@
 //! Reasons why the agent leaves `resolv.conf` unchanged, and what the operator can configure instead.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -39,24 +38,37 @@ pub(crate) struct HostDnsSettings {
 }
 
 /// A reason why the agent is not added to `resolv.conf`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub(super) enum Obstacle {
     /// systemd-resolved gets the domain by a setting of the link.
+    #[display("systemd-resolved does not forward them")]
     ResolvedStub,
     /// The file lists the upstreams of systemd-resolved.
+    #[display("{RESOLV_CONF} bypasses the stub of systemd-resolved")]
     ResolvedUpstreams,
     /// Tailscale restores its file after a change, and forwards to the servers of the previous one.
+    #[display("Tailscale manages {RESOLV_CONF}")]
     Tailscale,
     /// The server can read its upstreams from the file, which would cause a loop.
+    #[display("{RESOLV_CONF} lists the local DNS server {_0}")]
     LocalServer(IpAddr),
+    #[display("{RESOLV_CONF} lists no DNS server")]
     NoServers,
     /// Contains the file that shows it.
+    #[display("Kubernetes ({}) cannot use a loopback address in {RESOLV_CONF}", _0.display())]
     Kubernetes(PathBuf),
+    #[display("the agent cannot forward to the server {_0:?} of {RESOLV_CONF}")]
     UnsupportedServer(String),
+    #[display("{RESOLV_CONF} has the option rotate")]
     Rotate,
+    #[display("config.toml sets other upstreams than {RESOLV_CONF}")]
     OtherUpstreams,
+    #[display(
+        "this host lacks the address {AGENT_ADDRESS}, which the agent would add to {RESOLV_CONF}"
+    )]
     NoIpv6,
     /// Contains the comment or the target of the link that shows it.
+    #[display("another program manages {RESOLV_CONF} ({_0})")]
     Generated(String),
 }
 
@@ -166,40 +178,6 @@ fn switch_to_resolved(file: &ResolvConf) -> String {
          && printf '[Resolve]\\nDNS={servers}\\nDomains={domains}\\n' > {directory}/servers.conf \
          && systemctl enable systemd-resolved && systemctl restart systemd-resolved && {LINK_TO_STUB}"
     )
-}
-
-impl fmt::Display for Obstacle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::ResolvedStub => write!(f, "systemd-resolved does not forward them"),
-            Self::ResolvedUpstreams => {
-                write!(f, "{RESOLV_CONF} bypasses the stub of systemd-resolved")
-            }
-            Self::Tailscale => write!(f, "Tailscale manages {RESOLV_CONF}"),
-            Self::LocalServer(ip) => write!(f, "{RESOLV_CONF} lists the local DNS server {ip}"),
-            Self::NoServers => write!(f, "{RESOLV_CONF} lists no DNS server"),
-            Self::Kubernetes(path) => write!(
-                f,
-                "Kubernetes ({}) cannot use a loopback address in {RESOLV_CONF}",
-                path.display()
-            ),
-            Self::UnsupportedServer(server) => write!(
-                f,
-                "the agent cannot forward to the server {server:?} of {RESOLV_CONF}"
-            ),
-            Self::Rotate => write!(f, "{RESOLV_CONF} has the option rotate"),
-            Self::OtherUpstreams => {
-                write!(f, "config.toml sets other upstreams than {RESOLV_CONF}")
-            }
-            Self::NoIpv6 => write!(
-                f,
-                "this host lacks the address {AGENT_ADDRESS}, which the agent would add to {RESOLV_CONF}"
-            ),
-            Self::Generated(evidence) => {
-                write!(f, "another program manages {RESOLV_CONF} ({evidence})")
-            }
-        }
-    }
 }
 
 #[cfg(test)]

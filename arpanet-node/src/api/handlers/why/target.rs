@@ -1,6 +1,5 @@
 //! The receiver of a connection, as users type it.
 
-use std::fmt;
 use std::net::Ipv6Addr;
 
 use arpanet_core::{Error, ErrorKind, Result};
@@ -19,19 +18,12 @@ const DEFAULT_PORTS: [(&[&str], u16); 9] = [
 ];
 const FORMS_HINT: &str = "valid forms are web, web:80, dns:53/udp, 10.1.0.5:80 and http://web/";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub(super) enum Port {
+    #[display("TCP port {_0}")]
     Tcp(u16),
+    #[display("UDP port {_0}")]
     Udp(u16),
-}
-
-impl fmt::Display for Port {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Tcp(port) => write!(f, "TCP port {port}"),
-            Self::Udp(port) => write!(f, "UDP port {port}"),
-        }
-    }
 }
 
 /// A name or an address, and a port.

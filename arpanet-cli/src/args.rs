@@ -4,10 +4,11 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use arpanet_client::HideableSubnet;
-use arpanet_core::InstanceId;
 use arpanet_core::roster::NodeRef;
+use arpanet_core::{Error, ErrorKind, InstanceId};
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
+use serde::de::DeserializeOwned;
 
 use crate::commands;
 use crate::commands::start::JoinArgs;
@@ -307,4 +308,9 @@ impl Command {
 pub(crate) struct PassThroughArgs {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     pub(crate) args: Vec<OsString>,
+}
+
+/// Parses the serialized name of an enum's variant, and otherwise fails with `message`.
+pub(crate) fn parse_variant<T: DeserializeOwned>(text: &str, message: &str) -> Result<T, Error> {
+    serde_json::from_value(text.into()).map_err(|_| Error::new(ErrorKind::InvalidInput, message))
 }

@@ -27,6 +27,17 @@ pub(crate) async fn resolve(context: &CommandContext, node: &NodeRef) -> Result<
     Ok(entry.ok_or_else(|| node.not_found())?.node)
 }
 
+/// Same as [`resolve`], for an optional argument.
+pub(crate) async fn resolve_optional(
+    context: &CommandContext,
+    node: Option<&NodeRef>,
+) -> Result<Option<NodeAddr>> {
+    match node {
+        Some(node) => resolve(context, node).await.map(Some),
+        None => Ok(None),
+    }
+}
+
 /// Names a node in a result: by its address, and by its name if the user has typed that.
 pub(crate) fn describe(node: &NodeRef, address: NodeAddr) -> String {
     match node {

@@ -101,7 +101,8 @@ async fn host_findings(
         findings.extend(config::findings(context).await);
     }
     findings.extend(check_tunnel(context, is_running).await?);
-    findings.extend(host_network::findings(context).await?);
+    findings.extend(host_network::check_addresses(context).await?);
+    findings.extend(host_network::check_host_network(context).await?);
     let port = context.config.port.unwrap_or(UNDERLAY_PORT);
     for transport in [TransportProtocol::Tcp, TransportProtocol::Udp] {
         let hint = "stop that process, or choose another port with --port";

@@ -45,7 +45,7 @@ pub(crate) async fn run(context: &CommandContext, args: DrainArgs) -> Result<()>
     }
     let goal = MoveGoal::Evacuate {
         node: node_lookup::resolve(context, &args.node).await?,
-        home: moves::resolve(context, args.home.as_ref()).await?,
+        home: node_lookup::resolve_optional(context, args.home.as_ref()).await?,
     };
     let results = moves::apply(context, goal, args.dry_run, args.volumes).await?;
     let has_failed = results.iter().any(|it| it.state == MoveState::Failed);

@@ -25,7 +25,7 @@ pub(crate) async fn run(
     );
     let node = node_lookup::describe(node, address);
     let effect = confirmation::describe_data(&client, address, &node).await;
-    let home = moves::resolve(context, home).await?;
+    let home = node_lookup::resolve_optional(context, home).await?;
     // An unsuitable new home is refused before the removal.
     let ports = match moves::describe_ports(&client, address, home).await {
         Err(error) if home.is_some() => return Err(error),

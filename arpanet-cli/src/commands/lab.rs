@@ -13,6 +13,7 @@ use arpanet_lab::{
 use arpanet_node::{Paths, host};
 use clap::{Args, Subcommand};
 
+use crate::args::parse_variant;
 use crate::context::CommandContext;
 use crate::error_output::strip_error_prefix;
 use crate::output::{spinner, table};
@@ -138,32 +139,15 @@ enum EngineAction {
 }
 
 fn parse_protocol(text: &str) -> Result<Protocol> {
-    match text {
-        "tcp" => Ok(Protocol::Tcp),
-        "udp" => Ok(Protocol::Udp),
-        _ => Err(Error::new(
-            ErrorKind::InvalidInput,
-            "the protocol must be tcp or udp",
-        )),
-    }
+    parse_variant(text, "the protocol must be tcp or udp")
 }
 
 fn parse_family(text: &str) -> Result<IpFamily> {
-    serde_json::from_value(text.into()).map_err(|_| {
-        Error::new(
-            ErrorKind::InvalidInput,
-            "the family must be ipv4, ipv6 or dual",
-        )
-    })
+    parse_variant(text, "the family must be ipv4, ipv6 or dual")
 }
 
 fn parse_nat(text: &str) -> Result<Nat> {
-    serde_json::from_value(text.into()).map_err(|_| {
-        Error::new(
-            ErrorKind::InvalidInput,
-            "the kind must be cone, symmetric or none",
-        )
-    })
+    parse_variant(text, "the kind must be cone, symmetric or none")
 }
 
 /// Waits for other commands that change the state file of the lab. They would overwrite each other's changes.

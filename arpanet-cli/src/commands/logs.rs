@@ -65,10 +65,7 @@ pub(crate) async fn run(context: &CommandContext, args: &LogsArgs) -> Result<()>
     match (&args.name, &args.service) {
         (Some(name), _) => print_container(context, args.node.as_ref(), name, &query).await,
         (None, Some(service)) => {
-            let node = match &args.node {
-                Some(node) => Some(node_lookup::resolve(context, node).await?),
-                None => None,
-            };
+            let node = node_lookup::resolve_optional(context, args.node.as_ref()).await?;
             let client = context.client()?;
             let version = match (args.previous, args.failed) {
                 (true, _) => PastVersion::Previous,

@@ -32,25 +32,12 @@ pub(crate) struct MoveArgs {
     dry_run: bool,
 }
 
-pub(crate) async fn resolve(
-    context: &CommandContext,
-    node: Option<&NodeRef>,
-) -> Result<Option<NodeAddr>> {
-    match node {
-        Some(node) => node_lookup::resolve(context, node).await.map(Some),
-        None => Ok(None),
-    }
-}
-
 pub(crate) async fn run(context: &CommandContext, args: MoveArgs) -> Result<()> {
-    let (containers, to) = (args.containers, resolve(context, args.to.as_ref()).await?);
-    let results = apply(
-        context,
-        MoveGoal::Containers { containers, to },
-        args.dry_run,
-        args.volumes,
-    )
-    .await?;
+    let goal = MoveGoal::Containers {
+        containers: args.containers,
+        to: node_lookup::resolve_optional(context, args.to.as_ref()).await?,
+    };
+    let results = apply(context, goal, args.dry_run, args.volumes).await?;
     finish(context, &results, &[MoveState::Refused, MoveState::Failed])
 }
 

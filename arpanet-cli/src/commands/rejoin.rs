@@ -4,7 +4,6 @@
 
 use std::time::{Duration, Instant};
 
-use arpanet_client::Shutdown;
 use arpanet_core::admission::{Admission, Membership, NodeInfo, OwnedRanges, Password, Seed};
 use arpanet_core::cluster::MembershipProblemKind;
 use arpanet_core::discovery::MemberState;
@@ -16,10 +15,10 @@ use arpanet_node::state_files::{NodeState, load_or_create_identity, write_identi
 use clap::Args;
 
 use super::resume::{self, ResumeArgs};
+use super::stop::detach_agent;
 use crate::context::{CommandContext, require_root};
 use crate::output::{print_message, spinner};
 use crate::password::{PasswordOptions, read_password};
-use crate::service::AgentService;
 use crate::{block_on, endpoint, node_lookup};
 
 /// Time limit until the restarted node exchanges gossip with its seed.
@@ -78,7 +77,7 @@ pub(crate) fn run(context: &CommandContext, args: &RejoinArgs) -> Result<()> {
     let seed = readmission.seed;
     // After an interruption, another call repeats the join with this identity.
     write_identity(&paths, readmission.admission.identity())?;
-    block_on(stop_agent(context))?;
+    block_on(detach_agent(context))?;
     store_membership(context, readmission)?;
     resume::run(context, &ResumeArgs::default())?;
     block_on(wait_for_contact(context, seed.node))?;
@@ -194,17 +193,6 @@ impl RejoinRequest<'_> {
             membership,
             admission,
         })
-    }
-}
-
-/// Ends the agent, and the attempts of systemd to start one. Containers keep their addresses.
-async fn stop_agent(context: &CommandContext) -> Result<()> {
-    if let Ok(service) = AgentService::find(context) {
-        service.stop()?;
-    }
-    match context.client()?.is_running().await {
-        true => super::stop::shut_down(context, Shutdown::Detach).await,
-        false => Ok(()),
     }
 }
 

@@ -13,6 +13,7 @@ use arpanet_core::{ContainerName, Error, ErrorKind, Result, ServiceName, Tag};
 use clap::Args;
 
 use super::pull;
+use crate::args::parse_variant;
 use crate::container_lookup::client_on;
 use crate::context::CommandContext;
 use crate::error_output::usage_error;
@@ -95,15 +96,7 @@ pub(crate) struct RunArgs {
 }
 
 fn parse_restart_policy(text: &str) -> Result<RestartPolicy> {
-    match text {
-        "no" => Ok(RestartPolicy::No),
-        "on-failure" => Ok(RestartPolicy::OnFailure),
-        "always" => Ok(RestartPolicy::Always),
-        _ => Err(Error::new(
-            ErrorKind::InvalidInput,
-            "the restart policy must be no, on-failure or always",
-        )),
-    }
+    parse_variant(text, "the restart policy must be no, on-failure or always")
 }
 
 /// Parses a mount whose source can be relative to the working directory, as in Docker.

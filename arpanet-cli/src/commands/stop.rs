@@ -155,6 +155,17 @@ fn confirm(count: usize, data: Option<&str>) -> Result<bool> {
     ))
 }
 
+/// Ends the agent, and the attempts of systemd to start one. Containers keep their addresses.
+pub(super) async fn detach_agent(context: &CommandContext) -> Result<()> {
+    if let Ok(service) = AgentService::find(context) {
+        service.stop()?;
+    }
+    match context.client()?.is_running().await {
+        true => shut_down(context, Shutdown::Detach).await,
+        false => Ok(()),
+    }
+}
+
 /// Ends the agent, and returns when its process has ended.
 pub(super) async fn shut_down(context: &CommandContext, shutdown: Shutdown) -> Result<()> {
     let _spinner = spinner("stopping the agent");

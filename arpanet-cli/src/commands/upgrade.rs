@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use arpanet_client::{Shutdown, display_version};
+use arpanet_client::display_version;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_node::files::{file_error, remove_file};
 use arpanet_node::host;
@@ -15,7 +15,7 @@ use arpanet_util::file::{replace_file, sync_parent};
 use arpanet_util::input::{self, MAX_PROGRAM_BYTES};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::stop::shut_down;
+use super::stop::detach_agent;
 use crate::context::{CommandContext, require_root};
 use crate::error_output::usage_error;
 use crate::output::print_message;
@@ -131,12 +131,7 @@ fn stage(file: &Path, staged: &Path) -> Result<String> {
 
 /// The installed program starts the agent, because it may have to update the unit.
 async fn restart(context: &CommandContext, program: &Path) -> Result<()> {
-    if let Ok(service) = AgentService::find(context) {
-        service.stop()?;
-    }
-    if context.client()?.is_running().await {
-        shut_down(context, Shutdown::Detach).await?;
-    }
+    detach_agent(context).await?;
     let global = &context.global;
     let mut arguments = vec!["start"];
     for (flag, path) in [

@@ -13,9 +13,9 @@ use arpanet_node::files::file_error;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::moves;
 use crate::context::CommandContext;
 use crate::error_output::usage_error;
+use crate::node_lookup;
 use crate::output::{print_message, printable};
 
 #[derive(Debug, Args)]
@@ -71,8 +71,8 @@ pub(crate) async fn run(context: &CommandContext, args: VolumeArgs) -> Result<()
             ..
         } => {
             let mut options = VolumeImport::default();
-            (options.node, options.replace) =
-                (moves::resolve(context, node.as_ref()).await?, *replace);
+            options.node = node_lookup::resolve_optional(context, node.as_ref()).await?;
+            options.replace = *replace;
             let archive = tokio::fs::File::from_std(open_input(file)?);
             let node = context
                 .client()?

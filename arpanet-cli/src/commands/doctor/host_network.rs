@@ -11,13 +11,7 @@ use crate::context::CommandContext;
 /// Links of arpanet2, which do not conflict with its addresses.
 const ARPANET_LINKS: &[&str] = &["arpanet0"];
 
-pub(super) async fn findings(context: &CommandContext) -> Result<Vec<Finding>> {
-    let mut findings = check_addresses(context).await?;
-    findings.extend(check_host_network(context).await?);
-    Ok(findings)
-}
-
-async fn check_addresses(context: &CommandContext) -> Result<Vec<Finding>> {
+pub(super) async fn check_addresses(context: &CommandContext) -> Result<Vec<Finding>> {
     // Only a running agent knows which addresses the cluster uses.
     let problems: Vec<Error> = match context.client()?.host_problems().await {
         Ok(reports) => reports.into_iter().map(Error::from).collect(),
@@ -48,7 +42,7 @@ async fn check_addresses(context: &CommandContext) -> Result<Vec<Finding>> {
 }
 
 /// Checks whether the links, addresses, routes and rules of the node still exist. Returns `None` if there is no node.
-async fn check_host_network(context: &CommandContext) -> Result<Option<Finding>> {
+pub(super) async fn check_host_network(context: &CommandContext) -> Result<Option<Finding>> {
     let mut changes = match UndoLog::read(context.paths().undo_log()) {
         // `check_root` reports it.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(None),

@@ -16,25 +16,15 @@ const DNS_SEARCH: &str = "dns-search";
 const LIVE_RESTORE: &str = "live-restore";
 const KEYS: [&str; 2] = [DNS, LIVE_RESTORE];
 
-/// The settings to add.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct DaemonSettings {
-    /// The DNS server of the cluster on Docker's bridge.
-    pub(super) dns: Ipv4Addr,
-}
-
 /// Adds the settings to a file. Returns `None` if it has them already. `text` is `None` for a missing file.
+/// `dns` is the DNS server of the cluster on Docker's bridge.
 ///
 /// # Errors
 /// [`ErrorKind::Corrupt`] for an invalid file, with the line.
-pub(super) fn merge(
-    path: &Path,
-    text: Option<&str>,
-    wanted: &DaemonSettings,
-) -> Result<Option<String>> {
+pub(super) fn merge(path: &Path, text: Option<&str>, dns: Ipv4Addr) -> Result<Option<String>> {
     let before = read(path, text.unwrap_or("{}"))?;
     let mut after = before.clone();
-    after.insert(DNS.to_owned(), vec![wanted.dns.to_string()].into());
+    after.insert(DNS.to_owned(), vec![dns.to_string()].into());
     after.insert(LIVE_RESTORE.to_owned(), true.into());
     match after == before {
         true => Ok(None),
@@ -160,11 +150,7 @@ pub(super) mod tests {
         Path::new("/etc/docker/daemon.json")
     }
 
-    pub(crate) fn settings() -> DaemonSettings {
-        DaemonSettings {
-            dns: "172.17.0.1".parse().unwrap(),
-        }
-    }
+    pub(crate) const BRIDGE: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
 
     const ORIGINAL: &str = r#"{
     "storage-driver": "overlay2",
@@ -175,7 +161,7 @@ pub(super) mod tests {
 
     #[test]
     fn preserves_existing_settings_and_formatting() {
-        let after = merge(path(), Some(ORIGINAL), &settings()).unwrap().unwrap();
+        let after = merge(path(), Some(ORIGINAL), BRIDGE).unwrap().unwrap();
         assert_eq!(
             after,
             r#"{
@@ -196,7 +182,7 @@ pub(super) mod tests {
 }
 "#
         );
-        assert_eq!(merge(path(), Some(&after), &settings()).unwrap(), None);
+        assert_eq!(merge(path(), Some(&after), BRIDGE).unwrap(), None);
         let restored = restore(path(), &after, Some(ORIGINAL)).unwrap();
         assert_eq!(
             restored.as_deref(),
@@ -207,10 +193,10 @@ pub(super) mod tests {
 
     #[test]
     fn restores_a_missing_file() {
-        let after = merge(path(), None, &settings()).unwrap().unwrap();
-        assert_eq!(merge(path(), Some(&after), &settings()).unwrap(), None);
+        let after = merge(path(), None, BRIDGE).unwrap().unwrap();
+        assert_eq!(merge(path(), Some(&after), BRIDGE).unwrap(), None);
         assert_eq!(restore(path(), &after, None).unwrap(), None);
-        assert!(merge(path(), Some(" \n"), &settings()).unwrap().is_some());
+        assert!(merge(path(), Some(" \n"), BRIDGE).unwrap().is_some());
     }
 
     #[test]
@@ -225,7 +211,7 @@ pub(super) mod tests {
 
     #[test]
     fn preserves_later_changes_on_restore() {
-        let after = merge(path(), Some(ORIGINAL), &settings()).unwrap().unwrap();
+        let after = merge(path(), Some(ORIGINAL), BRIDGE).unwrap().unwrap();
         let changed = after.replace("overlay2", "vfs");
         let remaining = restore(path(), &changed, Some(ORIGINAL)).unwrap().unwrap();
         let remaining: Value = serde_json::from_str(&remaining).unwrap();
@@ -236,7 +222,7 @@ pub(super) mod tests {
 
     #[test]
     fn rejects_invalid_json_with_the_line_number() {
-        let error = merge(path(), Some("{\n  \"dns\": [\n}"), &settings()).unwrap_err();
+        let error = merge(path(), Some("{\n  \"dns\": [\n}"), BRIDGE).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Corrupt);
         assert!(
             error
@@ -246,9 +232,7 @@ pub(super) mod tests {
         );
         for invalid in ["[]", "null"] {
             assert_eq!(
-                merge(path(), Some(invalid), &settings())
-                    .unwrap_err()
-                    .kind(),
+                merge(path(), Some(invalid), BRIDGE).unwrap_err().kind(),
                 ErrorKind::Corrupt
             );
         }

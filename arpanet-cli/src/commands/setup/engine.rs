@@ -1,5 +1,6 @@
 //! Finds the `daemon.json` of Docker on this host, changes it, and restores it from a backup.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,7 @@ use arpanet_node::systemd::{self, DOCKER_UNIT, systemctl};
 use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use serde::Serialize;
 
-use super::daemon::{self, DaemonSettings};
+use super::daemon;
 use crate::context::CommandContext;
 
 /// The default path, relative to the root directory.
@@ -68,19 +69,13 @@ pub(super) async fn plan(context: &CommandContext, root: &Path) -> Result<Daemon
         )
         .with_hint("start dockerd without --bridge none")
     })?;
-    let settings = DaemonSettings { dns };
-    plan_with(
-        root,
-        &daemon_command_line(context),
-        &settings,
-        info.in_swarm,
-    )
+    plan_with(root, &daemon_command_line(context), dns, info.in_swarm)
 }
 
 fn plan_with(
     root: &Path,
     command_line: &[String],
-    settings: &DaemonSettings,
+    dns: Ipv4Addr,
     in_swarm: bool,
 ) -> Result<DaemonChange> {
     if in_swarm {
@@ -100,7 +95,7 @@ fn plan_with(
     }
     let path = config_path(root, command_line);
     let text = read(&path)?;
-    let after = daemon::merge(&path, text.as_deref(), settings)?;
+    let after = daemon::merge(&path, text.as_deref(), dns)?;
     let difference = after.as_ref().map_or_else(String::new, |after| {
         daemon::difference(text.as_deref().unwrap_or_default(), after)
     });
@@ -237,7 +232,7 @@ fn read(path: &Path) -> Result<Option<String>> {
 
 #[cfg(test)]
 mod tests {
-    use super::daemon::tests::settings;
+    use super::daemon::tests::BRIDGE;
     use super::*;
 
     fn file(root: &Path) -> PathBuf {
@@ -254,18 +249,17 @@ mod tests {
                 std::fs::write(file(root), text).unwrap();
             }
             assert_eq!(plan_undo_with(root, &[]).unwrap(), None);
-            let change = plan_with(root, &[], &settings(), false).unwrap();
+            let change = plan_with(root, &[], BRIDGE, false).unwrap();
             assert!(change.difference.contains("+ "), "{change:?}");
             write_files(&change).unwrap();
             let backup = std::fs::read_to_string(backup_path(&file(root))).unwrap();
             assert_eq!(backup, original.unwrap_or_default());
 
-            let second = plan_with(root, &[], &settings(), false).unwrap();
+            let second = plan_with(root, &[], BRIDGE, false).unwrap();
             assert!(!second.is_needed(), "{second:?}");
             // The address of the bridge has changed. The backup keeps the original.
-            let mut other = settings();
-            other.dns = "172.18.0.1".parse().unwrap();
-            write_files(&plan_with(root, &[], &other, false).unwrap()).unwrap();
+            let other = "172.18.0.1".parse().unwrap();
+            write_files(&plan_with(root, &[], other, false).unwrap()).unwrap();
             assert_eq!(
                 std::fs::read_to_string(backup_path(&file(root))).unwrap(),
                 backup
@@ -288,7 +282,7 @@ mod tests {
         let root = directory.path();
         std::fs::create_dir_all(file(root).parent().unwrap()).unwrap();
         std::fs::write(file(root), "{").unwrap();
-        let error = plan_with(root, &[], &settings(), false).unwrap_err();
+        let error = plan_with(root, &[], BRIDGE, false).unwrap_err();
         assert!(error.to_string().contains("line 1"), "{error}");
         assert_eq!(std::fs::read_to_string(file(root)).unwrap(), "{");
         assert!(!backup_path(&file(root)).exists());
@@ -298,11 +292,11 @@ mod tests {
     fn rejects_changes_that_would_break_the_daemon() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
-        let error = plan_with(root, &[], &settings(), true).unwrap_err();
+        let error = plan_with(root, &[], BRIDGE, true).unwrap_err();
         assert!(error.hint().unwrap().contains("swarm leave"), "{error:?}");
         let plan = |line: &str| {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            plan_with(root, &words, &settings(), false)
+            plan_with(root, &words, BRIDGE, false)
         };
         let error = plan("dockerd --dns 1.1.1.1").unwrap_err();
         assert!(error.to_string().contains("25471"), "{error}");
@@ -318,12 +312,12 @@ mod tests {
         let root = directory.path();
         std::fs::create_dir_all(root.join("run/systemd/system")).unwrap();
         assert!(
-            plan_with(root, &[], &settings(), false)
+            plan_with(root, &[], BRIDGE, false)
                 .unwrap()
                 .restarts_engine(root)
         );
         let snap = [format!("--config-file=/{SNAP_CONFIG_FILE}")];
-        write_files(&plan_with(root, &snap, &settings(), false).unwrap()).unwrap();
+        write_files(&plan_with(root, &snap, BRIDGE, false).unwrap()).unwrap();
         let undo = plan_undo_with(root, &[]).unwrap().unwrap();
         assert_eq!(undo.path, root.join(SNAP_CONFIG_FILE));
         assert!(!undo.restarts_engine(root));

@@ -1,5 +1,9 @@
 //! Errors as JSON, for the API and the command line.
 
+use std::error::Error as _;
+use std::io;
+use std::iter::successors;
+
 use arpanet_core::{Error, ErrorKind};
 use serde::{Deserialize, Serialize};
 
@@ -17,44 +21,20 @@ pub struct ErrorReport {
     pub hint: Option<String>,
 }
 
-const KIND_NAMES: &[(ErrorKind, &str)] = &[
-    (ErrorKind::NotFound, "not-found"),
-    (ErrorKind::AlreadyExists, "already-exists"),
-    (ErrorKind::Conflict, "conflict"),
-    (ErrorKind::InvalidInput, "invalid-input"),
-    (ErrorKind::Unauthenticated, "unauthenticated"),
-    (ErrorKind::PermissionDenied, "permission-denied"),
-    (ErrorKind::Unavailable, "unavailable"),
-    (ErrorKind::Timeout, "timeout"),
-    (ErrorKind::Unsupported, "unsupported"),
-    (ErrorKind::Incompatible, "incompatible"),
-    (ErrorKind::Corrupt, "corrupt"),
-    (ErrorKind::Exhausted, "exhausted"),
-    (ErrorKind::RolledBack, "rolled-back"),
-    (ErrorKind::NotReady, "not-ready"),
-];
-
 const DISK_FULL_HINT: &str = "the disk is full: free some space and try again";
 
 impl From<&Error> for ErrorReport {
     fn from(error: &Error) -> Self {
-        let kind = KIND_NAMES
-            .iter()
-            .find(|(kind, _)| *kind == error.kind())
-            .map_or("internal", |(_, name)| name);
-        let mut causes = Vec::new();
-        let mut is_disk_full = false;
-        let mut cause = std::error::Error::source(error);
-        while let Some(error) = cause {
-            let io = error.downcast_ref::<std::io::Error>();
-            is_disk_full |= io.is_some_and(|error| error.kind() == std::io::ErrorKind::StorageFull);
-            causes.push(error.to_string());
-            cause = error.source();
-        }
+        // `ErrorKind` is serialized in snake case.
+        let kind = serde_json::json!(error.kind());
+        let causes = || successors(error.source(), |cause| (*cause).source());
+        let is_disk_full = causes()
+            .filter_map(|cause| cause.downcast_ref::<io::Error>())
+            .any(|cause| cause.kind() == io::ErrorKind::StorageFull);
         Self {
-            kind: kind.to_owned(),
+            kind: kind.as_str().unwrap_or_default().replace('_', "-"),
             message: error.to_string(),
-            causes,
+            causes: causes().map(ToString::to_string).collect(),
             hint: error
                 .hint()
                 .or(is_disk_full.then_some(DISK_FULL_HINT))
@@ -65,10 +45,8 @@ impl From<&Error> for ErrorReport {
 
 impl From<ErrorReport> for Error {
     fn from(report: ErrorReport) -> Self {
-        let kind = KIND_NAMES
-            .iter()
-            .find(|(_, name)| *name == report.kind)
-            .map_or(ErrorKind::Internal, |(kind, _)| *kind);
+        let kind = serde_json::from_value(report.kind.replace('-', "_").into());
+        let kind = kind.unwrap_or(ErrorKind::Internal);
         // Built from the root outwards, so that the chain has the original order.
         let mut causes = report.causes.into_iter().rev();
         let error = match causes.next() {
@@ -99,5 +77,14 @@ mod tests {
         let received = Error::from(serde_json::from_str::<ErrorReport>(&json).unwrap());
         assert_eq!(ErrorReport::from(&received), report);
         assert_eq!(received.kind(), ErrorKind::Timeout);
+    }
+
+    #[test]
+    fn names_kinds_in_kebab_case() {
+        let mut report = ErrorReport::from(&Error::new(ErrorKind::NotFound, "missing"));
+        assert_eq!(report.kind, "not-found");
+        assert_eq!(Error::from(report.clone()).kind(), ErrorKind::NotFound);
+        report.kind = "of-a-later-version".to_owned();
+        assert_eq!(ErrorReport::from(&Error::from(report)).kind, "internal");
     }
 }

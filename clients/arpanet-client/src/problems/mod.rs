@@ -274,10 +274,13 @@ impl ClusterState {
         format!("{} ({address})", self.node_name(address))
     }
 
+    fn is_up(&self, address: NodeAddr) -> bool {
+        self.node(address).is_some_and(nodes::is_up)
+    }
+
     /// Whether the state of a node's containers and its load are known.
     fn is_current(&self, address: NodeAddr) -> bool {
-        self.node(address).is_some_and(nodes::is_up)
-            && !self.details.disconnected_nodes.contains(&address)
+        self.is_up(address) && !self.details.disconnected_nodes.contains(&address)
     }
 }
 

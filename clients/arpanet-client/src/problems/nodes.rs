@@ -158,7 +158,7 @@ pub(super) fn of_links(state: &ClusterState) -> Vec<Problem> {
     let mut peers_of: BTreeMap<NodeAddr, BTreeSet<NodeAddr>> = BTreeMap::new();
     for (node, disconnected) in lists.chain([(local, &state.details.disconnected_nodes)]) {
         for ends in disconnected.iter().map(|peer| [node, *peer]) {
-            if ends.iter().all(|end| state.node(*end).is_some_and(is_up)) {
+            if ends.iter().all(|end| state.is_up(*end)) {
                 peers_of.entry(ends[0]).or_default().insert(ends[1]);
                 peers_of.entry(ends[1]).or_default().insert(ends[0]);
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use arpanet_core::ingress::{IngressStatus, InstanceState};
 
 use super::ProblemLevel::Failure;
-use super::{ClusterState, Problem, ProblemKind, Subject, abbreviate, nodes};
+use super::{ClusterState, Problem, ProblemKind, Subject, abbreviate};
 
 pub(super) fn of_ingress(state: &ClusterState) -> Option<Problem> {
     let is_served = |port: &IngressStatus| {
@@ -29,7 +29,7 @@ pub(super) fn of_ingress(state: &ClusterState) -> Option<Problem> {
 
 /// Reports the published ports of running containers whose home node is down or removed. No other node accepts these ports.
 pub(super) fn of_home_nodes(state: &ClusterState) -> Vec<Problem> {
-    let is_up = |node| state.node(node).is_some_and(nodes::is_up);
+    let is_up = |node| state.is_up(node);
     let has_ingress = |port| {
         state
             .ingress

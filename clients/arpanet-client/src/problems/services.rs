@@ -6,7 +6,7 @@ use arpanet_core::application::{
     ApplicationService, Cause, DeployKind, DeployState, Duplicate, DuplicateKind, EngineFault,
     ServiceContainer, ServingState, StuckRemoval,
 };
-use arpanet_core::discovery::{Health, MemberState};
+use arpanet_core::discovery::Health;
 
 use super::ProblemLevel::{Failure, Warning};
 use super::engines::is_engine;
@@ -106,6 +106,10 @@ pub(super) fn of_services(state: &ClusterState) -> Vec<Problem> {
     problems
 }
 
+fn describe_container(state: &ClusterState, container: &ServiceContainer) -> String {
+    format!("{} on {}", container.name, state.node_name(container.node))
+}
+
 /// Whether a run of Compose has ended before it has started a container of the service.
 fn is_interrupted(service: &ApplicationService) -> bool {
     let mut causes = service.containers.iter().map(|container| container.cause);
@@ -119,10 +123,7 @@ fn of_outdated(state: &ClusterState, service: &ApplicationService) -> Option<Pro
         .containers
         .iter()
         .filter(|container| container.cause == Some(Cause::Outdated));
-    let names = Vec::from_iter(
-        outdated
-            .map(|container| format!("{} on {}", container.name, state.node_name(container.node))),
-    );
+    let names = Vec::from_iter(outdated.map(|container| describe_container(state, container)));
     if names.is_empty() {
         return None;
     }
@@ -162,37 +163,28 @@ fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Probl
             .reason
             .as_ref()
             .filter(|_| !container.state.is_expected())?;
-        Some(format!(
-            "{} on {} {reason}",
-            container.name,
-            state.node_name(container.node)
-        ))
+        Some(format!("{} {reason}", describe_container(state, container)))
     });
+    let stuck = format!("the deploy of {name} is stuck after {replaced} of {total} replicas");
     let (message, hint) = match deploy.kind {
         DeployKind::Deploy if service.is_applied => (
-            format!("the deploy of {name} is stuck after {replaced} of {total} replicas"),
+            stuck,
             "apply the service again, with the new version or the earlier one",
         ),
         DeployKind::Deploy if is_interrupted(service) => (
-            format!(
-                "the deploy of {name} is stuck after {replaced} of {total} replicas, because its `up` was interrupted or has failed"
-            ),
+            format!("{stuck}, because its `up` was interrupted or has failed"),
             "run `docker compose up` again, or `arpanet2 rollback` with the service to keep the earlier version; after `docker compose create`, run `docker compose start`",
         ),
         DeployKind::Deploy => (
-            format!("the deploy of {name} is stuck after {replaced} of {total} replicas"),
+            stuck,
             "unless `docker compose up` still waits for a dependency, run it again, with the new version or the earlier one",
         ),
         kind => {
-            let is_alive = |node| {
-                (state.details.status.nodes.iter())
-                    .any(|member| member.address == node && member.state != MemberState::Down)
-            };
             let mut earlier = service
                 .containers
                 .iter()
                 .filter(|container| container.state != ServingState::Standby);
-            let hint = match earlier.all(|container| is_alive(container.node)) {
+            let hint = match earlier.all(|container| state.is_up(container.node)) {
                 true => "bring its new node back; `arpanet2 forget` of that node undoes the move",
                 false => {
                     "bring its earlier node back; `arpanet2 forget` of that node gives up its data"
@@ -243,11 +235,7 @@ fn of_application(
             .unwrap_or_else(|| format!("is {}", container.state));
         match container.cause {
             Some(Cause::Missing) => format!("{} {reason}", container.name),
-            _ => format!(
-                "{} on {} {reason}",
-                container.name,
-                state.node_name(container.node)
-            ),
+            _ => format!("{} {reason}", describe_container(state, container)),
         }
     });
     let (mut hints, deploy) = (

@@ -58,13 +58,10 @@ impl Claim {
         self.addr.net()
     }
 
-    fn precedence_key(&self) -> (u64, NodeAddr, &ContainerName) {
-        (self.logical_time, self.node, &self.container)
-    }
-
     /// Compares two claims to the same address. The lesser one wins.
     #[must_use]
     pub fn cmp_precedence(&self, other: &Self) -> Ordering {
-        self.precedence_key().cmp(&other.precedence_key())
+        let own = (self.logical_time, self.node, &self.container);
+        own.cmp(&(other.logical_time, other.node, &other.container))
     }
 }

@@ -152,11 +152,7 @@ fn ip(input: &mut Unstructured<'_>) -> Ipv4Addr {
 fn check_index(view: &NodeView, owner: NodeAddr) {
     let records = &view.claims;
     assert!(records.next_logical_time() > 0);
-    assert!(
-        records
-            .claims_of(owner)
-            .all(|(_, claim)| claim.node == owner)
-    );
+    assert!(records.claims_of(owner).all(|claim| claim.node == owner));
     let in_use = records.claimed_addresses(crate::addr::OVERLAY);
     for ip in &in_use {
         assert!(records.holder(*ip).is_some());

@@ -11,6 +11,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use derive_more::Constructor;
+use derive_setters::Setters;
 use serde::{Deserialize, Serialize};
 
 use crate::addr::PluginBlock;
@@ -122,7 +123,8 @@ impl OverlayCapabilities {
 pub struct Announcement(pub Bytes);
 
 /// The complete configuration of a peer.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Setters)]
+#[setters(generate = false)]
 #[non_exhaustive]
 pub struct PeerSpec {
     /// The peer's node address.
@@ -132,8 +134,10 @@ pub struct PeerSpec {
     /// The peer's announcement.
     pub announcement: Announcement,
     /// Container addresses that are routed to the peer. Its system addresses are always included.
+    #[setters(generate, rename = "with_allowed_ips")]
     pub allowed_ips: Vec<AppAddr>,
     /// The plugin subnets in which the peer has a container. `None` if that is unknown: all of them then count as used.
+    #[setters(generate, rename = "with_plugins")]
     pub plugins: Option<BTreeSet<PluginBlock>>,
 }
 
@@ -152,20 +156,6 @@ impl PeerSpec {
             allowed_ips: Vec::new(),
             plugins: None,
         }
-    }
-
-    /// Sets the container addresses that are routed to the peer.
-    #[must_use]
-    pub fn with_allowed_ips(mut self, allowed_ips: Vec<AppAddr>) -> Self {
-        self.allowed_ips = allowed_ips;
-        self
-    }
-
-    /// Sets the plugin subnets in which the peer has a container.
-    #[must_use]
-    pub fn with_plugins(mut self, plugins: Option<BTreeSet<PluginBlock>>) -> Self {
-        self.plugins = plugins;
-        self
     }
 }
 

@@ -1,7 +1,6 @@
 //! The crate's error type. An error has a kind, a message, the failed operation, a hint and a cause.
 
 use std::error::Error as StdError;
-use std::fmt;
 
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
@@ -12,25 +11,31 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// The kind of an error. Retries and exit codes depend on it, never on the message.
 ///
 /// Unknown kinds, such as those of a newer version, are deserialized as [`Internal`](Self::Internal).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
+#[display(rename_all = "lowercase")]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ErrorKind {
     /// The requested item does not exist.
+    #[display("not found")]
     NotFound,
     /// The item already exists and differs from the requested one.
+    #[display("already exists")]
     AlreadyExists,
     /// The item is held by another owner or was changed concurrently.
     Conflict,
     /// The caller's input is invalid.
+    #[display("invalid input")]
     InvalidInput,
     /// The password, key or token is wrong.
     Unauthenticated,
     /// The caller is known but has no permission.
+    #[display("permission denied")]
     PermissionDenied,
     /// A peer, engine or daemon is unreachable or not ready.
     Unavailable,
     /// The operation exceeded its time limit.
+    #[display("timed out")]
     Timeout,
     /// The backend does not support the operation in its configuration.
     Unsupported,
@@ -41,11 +46,14 @@ pub enum ErrorKind {
     /// A disk, table or range is full.
     Exhausted,
     /// A new version of a service has not become ready, and the earlier state is restored.
+    #[display("rolled back")]
     RolledBack,
     /// A container of a service has not become ready, and stays.
+    #[display("not ready")]
     NotReady,
     /// Any other error, such as a violated invariant or a failed system call.
     #[serde(other)]
+    #[display("internal error")]
     Internal,
 }
 
@@ -54,28 +62,6 @@ impl ErrorKind {
     #[must_use]
     pub const fn is_retryable(self) -> bool {
         matches!(self, Self::Unavailable | Self::Timeout)
-    }
-}
-
-impl fmt::Display for ErrorKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NotFound => "not found",
-            Self::AlreadyExists => "already exists",
-            Self::Conflict => "conflict",
-            Self::InvalidInput => "invalid input",
-            Self::Unauthenticated => "unauthenticated",
-            Self::PermissionDenied => "permission denied",
-            Self::Unavailable => "unavailable",
-            Self::Timeout => "timed out",
-            Self::Unsupported => "unsupported",
-            Self::Incompatible => "incompatible",
-            Self::Corrupt => "corrupt",
-            Self::Exhausted => "exhausted",
-            Self::RolledBack => "rolled back",
-            Self::NotReady => "not ready",
-            Self::Internal => "internal error",
-        })
     }
 }
 

@@ -30,7 +30,7 @@ struct RosterAdmissionPolicy {
 impl RosterAdmissionPolicy {
     fn token_uses(&self) -> Result<TokenUses> {
         let message = || format!("node {} has stopped", self.local_node);
-        let uses = self.reconciler.upgrade().map(|it| TokenUses::new(&it));
+        let uses = self.reconciler.upgrade().map(TokenUses);
         uses.ok_or_else(|| Error::new(ErrorKind::Unavailable, message()))
     }
 
@@ -209,7 +209,7 @@ impl AdmissionPolicy for RosterAdmissionPolicy {
         }
         seed.take_token_use(id).await?;
         let roster = self.admit(joining_node, replace).await;
-        seed.note_token_use(id, node, public_key);
+        seed.node.view().tokens.note_use(id, node, public_key);
         if roster.is_err() {
             seed.refund_failed_join(node, public_key).await;
         }

@@ -5,7 +5,6 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crate::admission::{TokenState, TokenStatus, TokenVerifier};
 use crate::cluster::membership::{TokenRecord, is_server, token_key};
-use crate::cluster::node::NodeContext;
 use crate::cluster::reconcile::Reconciler;
 use crate::roster::{NodePublicKey, Roster};
 use crate::{Error, ErrorKind, NodeAddr, Result};
@@ -34,25 +33,11 @@ pub(super) fn rejection(token: &TokenStatus) -> Error {
     Error::new(ErrorKind::Unauthenticated, message).with_hint(CREATE_HINT)
 }
 
-/// Reads tokens, and takes and refunds their uses.
-pub(crate) struct TokenUses {
-    node: Arc<NodeContext>,
-    reconciler: Arc<Reconciler>,
-}
+/// Reads tokens, and takes and refunds their uses. Dereferences to the reconciler, which stores and publishes them.
+#[derive(derive_more::Deref)]
+pub(crate) struct TokenUses(pub(crate) Arc<Reconciler>);
 
 impl TokenUses {
-    pub(crate) fn new(reconciler: &Arc<Reconciler>) -> Self {
-        Self {
-            node: Arc::clone(&reconciler.node),
-            reconciler: Arc::clone(reconciler),
-        }
-    }
-
-    pub(crate) fn time_since_1970(&self) -> Duration {
-        let now = self.node.admission.now();
-        now.duration_since(UNIX_EPOCH).unwrap_or_default()
-    }
-
     /// Returns a token with all changes that have arrived from other servers, and the roster.
     pub(super) async fn read_token(&self, id: &str) -> Result<Option<(TokenRecord, Roster)>> {
         if !TokenVerifier::is_id(id) {
@@ -78,7 +63,7 @@ impl TokenUses {
             return Err(Error::new(ErrorKind::NotFound, message)
                 .with_hint("arpanet2 token ls lists the tokens"));
         };
-        Ok(token.status(id, &roster, self.time_since_1970()))
+        Ok(token.status(id, &roster, self.node.time_since_1970()))
     }
 
     /// Changes a token, if it exists.
@@ -108,7 +93,7 @@ impl TokenUses {
                 continue;
             }
             let recount = async {
-                self.reconciler.commit_shared_record(&token_key(id)).await?;
+                self.commit_shared_record(&token_key(id)).await?;
                 self.token_status(id).await
             };
             let status = recount.await;
@@ -135,14 +120,9 @@ impl TokenUses {
             let counters = token.uses.entry(self.node.addr).or_default();
             counters.refunded = counters.refunded.saturating_add(1);
         });
-        if let Err(error) = self.reconciler.commit_shared_record(&token_key(id)).await {
+        if let Err(error) = self.commit_shared_record(&token_key(id)).await {
             tracing::warn!(id, %error, "could not store that a token has its use back");
         }
-    }
-
-    /// Notes the node for which this seed has taken a use. Must follow the attempt to admit the node.
-    pub(super) fn note_token_use(&self, id: &str, node: NodeAddr, public_key: NodePublicKey) {
-        self.node.view().tokens.note_use(id, node, public_key);
     }
 
     /// Gives back the use that this seed has recently taken for a node, unless the node is a member. A second call does nothing.

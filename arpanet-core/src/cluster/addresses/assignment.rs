@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::ranges::{AssignableRange, RangeOwner, count_addresses, free_runs};
+use super::ranges::{AssignableRange, RangeOwner, count_addresses, free_runs, owned_addresses};
 use super::state::Allocator;
 use crate::admission::address_set::{AddressSet, block_of};
 use crate::cluster::claims::address_held_error;
@@ -40,6 +40,16 @@ impl Allocator<'_> {
             let message = format!("node {} is not in a cluster", self.local_node);
             Error::new(ErrorKind::Unavailable, message)
         })
+    }
+
+    /// Returns the addresses that a node owns in a /16. For other nodes, they are those of their records.
+    pub(super) fn owned_in(&self, node: NodeAddr, block: AppNet) -> AddressSet {
+        let entry = match node == self.local_node {
+            true => self.addresses.ranges.owned.get(&block),
+            false => self.addresses.published.owned_range(node, block),
+        };
+        let is_founder = self.range_owner(node).is_some_and(|owner| owner.is_founder);
+        owned_addresses(entry, is_founder)
     }
 
     pub(super) fn assignable_range(&self, net: AppNet) -> AssignableRange {
@@ -113,10 +123,7 @@ impl Allocator<'_> {
             .ranges
             .first_free(owner, self.assignable_range(net), in_use);
         let ip = ip.ok_or_else(|| self.no_free_address_error(net))?;
-        self.addresses
-            .transfers
-            .recently_assigned
-            .insert(ip, Instant::now());
+        self.addresses.recently_assigned.insert(ip, Instant::now());
         net.addr(ip)
     }
 
@@ -170,26 +177,17 @@ impl Allocator<'_> {
         net: AppNet,
         in_use: &BTreeSet<Ipv4Addr>,
     ) -> u32 {
-        let range = self.assignable_range(net);
-        let free = match self
-            .addresses
-            .published
-            .owned_range(owner.node, block_of(net))
-        {
-            Some(owned) => free_runs(owned, range, in_use),
-            None if owner.is_founder => free_runs(&AddressSet::full(), range, in_use),
-            None => Vec::new(),
-        };
-        count_addresses(&free)
+        let owned = self.owned_in(owner.node, block_of(net));
+        count_addresses(&free_runs(&owned, self.assignable_range(net), in_use))
     }
 
     /// Returns the reason why this node has no free address.
     pub(crate) fn no_free_address_error(&self, net: AppNet) -> Error {
-        if let Some(failure) = &self.addresses.transfers.last_error {
+        if let Some(failure) = &self.addresses.last_error {
             return Error::new(ErrorKind::Unavailable, failure.clone());
         }
         let in_use = self.addresses_in_use(net);
-        let demand = self.addresses.transfers.demands.get(&net);
+        let demand = self.addresses.demands.get(&net);
         let has_declined = |node| demand.is_some_and(|demand| demand.declined_by.contains(&node));
         let owners = self.members.roster().holders().map(|holder| holder.node);
         let owner = owners

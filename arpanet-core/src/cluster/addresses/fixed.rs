@@ -14,7 +14,6 @@ use crate::admission::address_set::{AddressSet, address_at, block_of, offset};
 use crate::cluster::containers::{LOGICAL_TIME_LABEL, active_namespace, effective_addresses};
 use crate::cluster::records::record;
 use crate::discovery::{Record, RecordKey};
-use crate::roster::Role;
 use crate::runtime::Container;
 use crate::watch::Change;
 use crate::{AppAddr, AppNet, NodeAddr};
@@ -63,26 +62,16 @@ fn is_stopped_with_fixed_address(container: &Container, addr: AppAddr) -> bool {
 }
 
 impl Allocator<'_> {
-    /// Returns the addresses of a /16 that this node owns.
-    fn owned_addresses(&self, block: AppNet) -> AddressSet {
-        let holder = self.members.roster().holder(self.local_node);
-        match self.addresses.ranges.owned.get(&block) {
-            Some(owned) => owned.clone(),
-            None if holder.is_some_and(|holder| holder.role == Role::Boot) => AddressSet::full(),
-            None => AddressSet::default(),
-        }
-    }
-
     /// Returns the addresses of this host's containers that other nodes could assign.
     pub(crate) fn addresses_outside_of_ranges(&self) -> AddressesByBlock {
         let mut outside = AddressesByBlock::new();
-        let addrs = self.local_claims.container_addresses();
+        let addrs = &self.local_claims.container_addrs;
         let mut next = addrs.first();
         while let Some(addr) = next
             && let Ok(block) = AppNet::new(Ipv4Net::new_assert(addr.ip(), 16).trunc())
         {
             let bounds = |at| AppAddr::bounds(address_at(block, at).into());
-            for (first, last) in self.owned_addresses(block).complement().runs() {
+            for (first, last) in self.owned_in(self.local_node, block).complement().runs() {
                 for addr in addrs.range(*bounds(first).start()..=*bounds(last).end()) {
                     let at = offset(addr.ip());
                     outside.entry(block).or_default().insert(at, at);
@@ -126,7 +115,7 @@ impl Allocator<'_> {
         });
         if !changed.is_empty() || by_node.len() != count || self.addresses.published.has_changed {
             let owned = |(block, set): (&AppNet, &AddressSet)| {
-                let owned = set.intersection(&self.owned_addresses(*block));
+                let owned = set.intersection(&self.owned_in(self.local_node, *block));
                 (!owned.is_empty()).then_some((*block, owned))
             };
             let stored = by_node.iter().filter_map(|(node, blocks)| {

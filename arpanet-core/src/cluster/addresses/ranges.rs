@@ -36,40 +36,11 @@ pub(super) struct RangeOwner {
 }
 
 impl RangeRequests {
-    fn add(&mut self, owner: NodeAddr, generation: u32, net: AppNet, count: u32) {
-        self.last_id = self.last_id.saturating_add(1);
-        let request = RangeRequest {
-            generation,
-            request_id: self.last_id,
-            net,
-            count,
-            subnet_len: None,
-        };
-        self.open.insert(owner, request);
-        if self.open.len() > MAX_OPEN_REQUESTS {
-            let oldest = self
-                .open
-                .iter()
-                .min_by_key(|(_, request)| request.request_id);
-            let oldest = oldest.map(|(owner, _)| *owner);
-            // If this request is granted later, the addresses are reclaimed.
-            oldest.and_then(|owner| self.open.remove(&owner));
-        }
-    }
-
     /// Whether the request with this id was sent to `owner` and is closed now.
     fn has_closed(&self, owner: NodeAddr, request_id: u64) -> bool {
         let open = self.open.get(&owner);
         request_id <= self.last_id && open.is_none_or(|request| request.request_id != request_id)
     }
-}
-
-/// Returns the first and last assignable offset of a network.
-///
-/// The network address, the first host address (usually the gateway's) and the broadcast address are not assignable.
-fn assignable_offsets(net: AppNet) -> (u16, u16) {
-    let cidr = net.cidr();
-    (offset(cidr.network()) + 2, offset(cidr.broadcast()) - 1)
 }
 
 /// The addresses of a network that containers without a fixed address can get.
@@ -81,8 +52,10 @@ pub(super) struct AssignableRange {
 }
 
 impl From<AppNet> for AssignableRange {
+    /// Omits the network address, the first host address (usually the gateway's) and the broadcast address.
     fn from(net: AppNet) -> Self {
-        let (first, last) = assignable_offsets(net);
+        let cidr = net.cidr();
+        let (first, last) = (offset(cidr.network()) + 2, offset(cidr.broadcast()) - 1);
         Self { net, first, last }
     }
 }
@@ -146,15 +119,20 @@ pub(super) fn count_addresses(runs: &[(u16, u16)]) -> u32 {
     runs.iter().copied().map(run_length).sum()
 }
 
+/// Returns the addresses that a node owns in a /16, given its entry for that /16. Without an entry, only the founder owns any.
+pub(super) fn owned_addresses(entry: Option<&AddressSet>, is_founder: bool) -> AddressSet {
+    match entry {
+        Some(owned) => owned.clone(),
+        None if is_founder => AddressSet::full(),
+        None => AddressSet::default(),
+    }
+}
+
 impl OwnedRanges {
     /// Returns the local node's addresses of a /16.
     pub(super) fn owned_mut(&mut self, local: RangeOwner, block: AppNet) -> &mut AddressSet {
-        self.owned
-            .entry(block)
-            .or_insert_with(|| match local.is_founder {
-                true => AddressSet::full(),
-                false => AddressSet::default(),
-            })
+        let initial = || owned_addresses(None, local.is_founder);
+        self.owned.entry(block).or_insert_with(initial)
     }
 
     /// Returns the local node's free addresses of a network, as runs.
@@ -165,11 +143,8 @@ impl OwnedRanges {
         in_use: &BTreeSet<Ipv4Addr>,
     ) -> Vec<(u16, u16)> {
         let range = range.into();
-        match self.owned.get(&block_of(range.net)) {
-            Some(set) => free_runs(set, range, in_use),
-            None if local.is_founder => free_runs(&AddressSet::full(), range, in_use),
-            None => Vec::new(),
-        }
+        let owned = owned_addresses(self.owned.get(&block_of(range.net)), local.is_founder);
+        free_runs(&owned, range, in_use)
     }
 
     /// Returns the local node's lowest free address of a network.
@@ -186,25 +161,33 @@ impl OwnedRanges {
     }
 
     /// Requests `count` addresses of a network, unless another request to the same owner is open.
-    pub(super) fn request(&mut self, owner: RangeOwner, net: AppNet, count: u32) {
-        if !self.requests.open.contains_key(&owner.node) {
-            self.requests.add(owner.node, owner.generation, net, count);
-        }
-    }
-
-    /// Requests `count` addresses as whole subnets of a part of the pool, unless another request to the same owner is open.
-    pub(super) fn request_subnets(
+    ///
+    /// With `subnet_len`, it requests them as whole subnets of a part of the pool.
+    pub(super) fn request(
         &mut self,
         owner: RangeOwner,
-        part: AppNet,
+        net: AppNet,
         count: u32,
-        prefix_len: u8,
+        subnet_len: Option<u8>,
     ) {
-        if !self.requests.open.contains_key(&owner.node) {
-            self.request(owner, part, count);
-            if let Some(request) = self.requests.open.get_mut(&owner.node) {
-                request.subnet_len = Some(prefix_len);
-            }
+        let RangeRequests { last_id, open } = &mut self.requests;
+        if open.contains_key(&owner.node) {
+            return;
+        }
+        *last_id = last_id.saturating_add(1);
+        let request = RangeRequest {
+            generation: owner.generation,
+            request_id: *last_id,
+            net,
+            count,
+            subnet_len,
+        };
+        open.insert(owner.node, request);
+        if open.len() > MAX_OPEN_REQUESTS {
+            let oldest = open.iter().min_by_key(|(_, request)| request.request_id);
+            let oldest = oldest.map(|(owner, _)| *owner);
+            // If this request is granted later, the addresses are reclaimed.
+            oldest.and_then(|owner| open.remove(&owner));
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::ranges::{RangeOwner, free_runs};
+use super::ranges::{RangeOwner, free_runs, owned_addresses};
 use super::state::Allocator;
 use crate::AppNet;
 use crate::admission::RangeGrant;
@@ -64,31 +64,30 @@ impl Allocator<'_> {
     pub(super) fn reclaim_unowned(&mut self, local: RangeOwner) {
         let first = self.members.roster().holders().next();
         if first.is_none_or(|first| first.node != local.node)
-            || self.addresses.transfers.unchecked_blocks.is_empty()
+            || self.addresses.unchecked_blocks.is_empty()
         {
             return;
         }
-        let last_search = self.addresses.transfers.last_search;
+        let last_search = self.addresses.last_search;
         if last_search.is_some_and(|at| at.elapsed() < RECLAIM_DELAY / 4) {
-            self.addresses.transfers.needs_update = true;
+            self.addresses.needs_update = true;
             return;
         }
-        self.addresses.transfers.last_search = Some(Instant::now());
+        self.addresses.last_search = Some(Instant::now());
         if !self.knows_all_ranges() {
-            self.addresses.transfers.unowned.clear();
+            self.addresses.unowned.clear();
             return;
         }
         let unowned: BTreeMap<AppNet, AddressSet> = self
             .addresses
-            .transfers
             .unchecked_blocks
             .iter()
             .map(|block| (*block, self.unowned_addresses(*block)))
             .filter(|(_, unowned)| !unowned.is_empty())
             .collect();
-        self.addresses.transfers.unchecked_blocks = unowned.keys().copied().collect();
-        self.addresses.transfers.needs_update |= !unowned.is_empty();
-        let mut previous = take(&mut self.addresses.transfers.unowned);
+        self.addresses.unchecked_blocks = unowned.keys().copied().collect();
+        self.addresses.needs_update |= !unowned.is_empty();
+        let mut previous = take(&mut self.addresses.unowned);
         for (block, unowned) in unowned {
             let (since, unowned) = match previous.remove(&block) {
                 Some((since, previous)) => (since, unowned.intersection(&previous)),
@@ -97,10 +96,7 @@ impl Allocator<'_> {
             if since.elapsed() >= RECLAIM_DELAY {
                 self.addresses.ranges.reclaim(local, block, &unowned);
             } else if !unowned.is_empty() {
-                self.addresses
-                    .transfers
-                    .unowned
-                    .insert(block, (since, unowned));
+                self.addresses.unowned.insert(block, (since, unowned));
             }
         }
     }
@@ -141,12 +137,8 @@ impl Allocator<'_> {
                     continue;
                 };
                 // Addresses that this node has received since the restore stay, although their former owner can still list them.
-                let granted = match restored.owned.get(block) {
-                    Some(mine) => mine.intersection(theirs),
-                    None if local.is_founder => theirs.clone(),
-                    None => AddressSet::default(),
-                };
-                for (first, last) in granted.runs() {
+                let mine = owned_addresses(restored.owned.get(block), local.is_founder);
+                for (first, last) in mine.intersection(theirs).runs() {
                     restored.owned_mut(local, *block).remove(first, last);
                     let owned = self.addresses.ranges.owned_mut(local, *block);
                     owned.remove(first, last);
@@ -160,10 +152,10 @@ impl Allocator<'_> {
             }
         }
         let is_complete = self.knows_all_ranges();
-        let since = &mut self.addresses.transfers.complete_since;
+        let since = &mut self.addresses.complete_since;
         *since = is_complete.then(|| since.unwrap_or_else(Instant::now));
         if since.is_none_or(|since| since.elapsed() < DELIVERY_TIME) {
-            self.addresses.transfers.needs_update |= is_complete;
+            self.addresses.needs_update |= is_complete;
             self.addresses.restored_ranges = Some(restored);
         }
     }

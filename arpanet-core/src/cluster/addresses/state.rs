@@ -37,11 +37,17 @@ pub(super) struct AddressDemand {
     pub(super) awaits_reclaim: bool,
 }
 
-/// State of the address assignment and of range transfers.
+/// The addresses that this node owns, assigns and requests.
 #[derive(Debug, Default)]
-pub(super) struct TransferState {
+pub(crate) struct Addresses {
+    pub(super) ranges: OwnedRanges,
     /// The ranges on disk, which may be published.
-    pub(super) stored: OwnedRanges,
+    stored_ranges: OwnedRanges,
+    /// The ranges that came from a backup, until they have been compared with those of all members.
+    pub(super) restored_ranges: Option<OwnedRanges>,
+    pub(crate) published: PublishedRanges,
+    pub(super) subnets: SubnetStock,
+    pub(crate) fixed: FixedAddresses,
     pub(super) demands: BTreeMap<AppNet, AddressDemand>,
     /// Addresses assigned to containers that are being created.
     pub(super) recently_assigned: BTreeMap<Ipv4Addr, Instant>,
@@ -60,23 +66,7 @@ pub(super) struct TransferState {
     /// /16s that may have addresses without an owner.
     pub(super) unchecked_blocks: BTreeSet<AppNet>,
     /// Why the ranges could not be stored or published.
-    pub(super) last_error: Option<String>,
-}
-
-/// The addresses that this node owns, assigns and requests.
-#[derive(Debug, Default)]
-pub(crate) struct Addresses {
-    pub(super) ranges: OwnedRanges,
-    /// The ranges that came from a backup, until they have been compared with those of all members.
-    pub(super) restored_ranges: Option<OwnedRanges>,
-    pub(crate) published: PublishedRanges,
-    pub(super) transfers: TransferState,
-    pub(super) subnets: SubnetStock,
-    pub(crate) fixed: FixedAddresses,
-    /// Networks that have got a name or their first claim since the last update.
-    pub(super) new_nets: BTreeSet<AppNet>,
-    /// Whether the addresses that hosts use for other purposes have changed since the last update.
-    pub(super) have_hosts_changed: bool,
+    pub(crate) last_error: Option<String>,
     /// The addresses that the next reservations get.
     preferred: Weak<parking_lot::Mutex<Vec<AppAddr>>>,
 }
@@ -96,7 +86,7 @@ impl AddressPreference {
 impl Addresses {
     pub(crate) fn restore(&mut self, stored: &IpamState, pool: SubnetPool) {
         self.ranges = stored.ranges.clone();
-        self.transfers.stored = stored.ranges.clone();
+        self.stored_ranges = stored.ranges.clone();
         self.restored_ranges = stored.restored_ranges.clone();
         self.fixed.stored = stored.fixed_addresses.clone();
         self.subnets.pool = pool;
@@ -116,74 +106,63 @@ impl Addresses {
 
     /// Makes the next update check all networks again.
     pub(crate) const fn note_member_change(&mut self) {
-        (
-            self.transfers.have_members_changed,
-            self.transfers.needs_update,
-        ) = (true, true);
+        self.have_members_changed = true;
+        self.needs_update = true;
     }
 
     /// Whether another update is needed soon, even if nothing changes.
     pub(crate) const fn needs_update(&self) -> bool {
-        self.transfers.needs_update
+        self.needs_update
     }
 
     /// Returns the ranges on disk, which may be published.
     pub(crate) const fn stored_ranges(&self) -> &OwnedRanges {
-        &self.transfers.stored
+        &self.stored_ranges
     }
 
     pub(crate) fn has_unstored_ranges(&self) -> bool {
-        self.transfers.stored != self.ranges
+        self.stored_ranges != self.ranges
     }
 
     pub(crate) fn mark_ranges_stored(&mut self) {
-        self.transfers.stored = self.ranges.clone();
-    }
-
-    /// Notes why the ranges could not be stored or published.
-    pub(crate) fn set_last_error(&mut self, error: Option<String>) {
-        self.transfers.last_error = error;
+        self.stored_ranges = self.ranges.clone();
     }
 
     /// Whether a change of the ranges is still being stored.
     pub(crate) fn is_storing_ranges(&self) -> bool {
-        self.transfers.stored != self.ranges && self.transfers.last_error.is_none()
+        self.has_unstored_ranges() && self.last_error.is_none()
     }
 
     /// Notes that a container needs an address of a network. Returns since when that is so.
     pub(crate) fn add_demand(&mut self, net: AppNet) -> Instant {
         let now = Instant::now();
-        self.transfers.needs_update = true;
-        let demand = self
-            .transfers
-            .demands
-            .entry(net)
-            .or_insert_with(|| AddressDemand {
-                created: now,
-                last_needed: now,
-                last_request: None,
-                declined_by: BTreeSet::new(),
-                awaits_reclaim: false,
-            });
+        self.needs_update = true;
+        let demand = self.demands.entry(net).or_insert_with(|| AddressDemand {
+            created: now,
+            last_needed: now,
+            last_request: None,
+            declined_by: BTreeSet::new(),
+            awaits_reclaim: false,
+        });
         demand.last_needed = now;
         demand.created
     }
 
     /// Returns since when this node needs an address of a network, unless it no longer requests one.
     pub(crate) fn demanded_since(&self, net: AppNet) -> Option<Instant> {
-        Some(self.transfers.demands.get(&net)?.created)
+        Some(self.demands.get(&net)?.created)
     }
 
     /// Ends the reservation of addresses whose containers now exist, or were not created.
     pub(crate) fn finish_assignment(&mut self, ips: impl IntoIterator<Item = Ipv4Addr>) {
         for ip in ips {
-            self.transfers.recently_assigned.remove(&ip);
+            self.recently_assigned.remove(&ip);
         }
     }
 
     /// Returns the addresses that are reserved for containers being created.
     pub(super) fn recently_assigned(&self) -> impl Iterator<Item = Ipv4Addr> {
-        let assigned = self.transfers.recently_assigned.iter();
+        let assigned = self.recently_assigned.iter();
         let recent = assigned.filter(|(_, since)| since.elapsed() < ASSIGNMENT_TTL);
         recent.map(|(ip, _)| *ip)
     }

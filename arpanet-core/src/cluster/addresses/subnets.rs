@@ -93,7 +93,7 @@ impl Allocator<'_> {
         if is_new {
             stock.needed_until = Some(deadline);
             stock.declined.clear();
-            self.addresses.transfers.needs_update = true;
+            self.addresses.needs_update = true;
         }
         is_new
     }
@@ -127,19 +127,6 @@ impl Allocator<'_> {
             })
     }
 
-    /// Returns the addresses that a node owns in a /16. For other nodes, they are those of their records.
-    fn owned_in(&self, owner: RangeOwner, block: AppNet) -> AddressSet {
-        let known = match owner.node == self.local_node {
-            true => self.addresses.ranges.owned.get(&block),
-            false => self.addresses.published.owned_range(owner.node, block),
-        };
-        match known {
-            Some(owned) => owned.clone(),
-            None if owner.is_founder => AddressSet::full(),
-            None => AddressSet::default(),
-        }
-    }
-
     /// Iterates over the free subnets that a node owns in a part of the pool.
     fn free_subnets_in(
         &self,
@@ -147,7 +134,7 @@ impl Allocator<'_> {
         part: AppNet,
         prefix_len: u8,
     ) -> impl DoubleEndedIterator<Item = AppNet> {
-        let owned = self.owned_in(owner, block_of(part));
+        let owned = self.owned_in(owner.node, block_of(part));
         let subnets: Vec<AppNet> = subnets_in(&owned, part, prefix_len).collect();
         let is_all_free = !subnets.is_empty() && self.is_free_subnet(part);
         let subnets = subnets.into_iter();
@@ -183,7 +170,7 @@ impl Allocator<'_> {
         prefix_len: u8,
         count: u32,
     ) -> Option<(u16, u16)> {
-        let owned = self.owned_in(local, block_of(part));
+        let owned = self.owned_in(local.node, block_of(part));
         let bounds = |net: AppNet| (offset(net.cidr().network()), offset(net.cidr().broadcast()));
         let mut free = self.free_subnets_in(local, part, prefix_len);
         let (mut first, last) = bounds(free.next_back()?);
@@ -274,7 +261,7 @@ impl Allocator<'_> {
             let prefix_len = pool.prefix_len();
             let addresses = u32::try_from(count << (32 - prefix_len)).unwrap_or(u32::MAX);
             let ranges = &mut self.addresses.ranges;
-            ranges.request_subnets(owner, part, addresses, prefix_len);
+            ranges.request(owner, part, addresses, Some(prefix_len));
         }
     }
 

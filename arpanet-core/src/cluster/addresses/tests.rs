@@ -3,9 +3,7 @@ use std::mem::swap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use super::state::TransferState;
 use super::*;
-use crate::admission::OwnedRanges;
 use crate::cluster::node::NodeView;
 use crate::cluster::records::record;
 use crate::discovery::{Member, Record};
@@ -16,17 +14,17 @@ use crate::{AppNet, Claim, NodeAddr};
 /// Size limit of a record.
 const MAX_RECORD_BYTES: usize = 16 * 1024;
 
-/// The private state of a node.
-#[derive(Default)]
-struct TestNodeState {
-    ranges: OwnedRanges,
-    transfers: TransferState,
+/// Exchanges the private state of two nodes. The published ranges and the stock of subnets stay in place.
+fn swap_private_state(left: &mut Addresses, right: &mut Addresses) {
+    swap(left, right);
+    swap(&mut left.published, &mut right.published);
+    swap(&mut left.subnets, &mut right.subnets);
 }
 
 /// A cluster in which records arrive everywhere at once, so that all nodes share one view.
 struct TestCluster {
     view: NodeView,
-    nodes: Vec<(NodeAddr, TestNodeState)>,
+    nodes: Vec<(NodeAddr, Addresses)>,
     longest_record: usize,
 }
 
@@ -52,7 +50,7 @@ impl TestCluster {
             view,
             nodes: nodes
                 .into_iter()
-                .map(|node| (node, TestNodeState::default()))
+                .map(|node| (node, Addresses::default()))
                 .collect(),
             longest_record: 0,
         }
@@ -61,14 +59,12 @@ impl TestCluster {
     /// Runs `action` with the state of one node.
     fn run_on<R>(&mut self, index: usize, action: impl FnOnce(&mut Allocator<'_>) -> R) -> R {
         let (node, state) = &mut self.nodes[index];
-        swap(&mut self.view.addresses.ranges, &mut state.ranges);
-        swap(&mut self.view.addresses.transfers, &mut state.transfers);
+        swap_private_state(&mut self.view.addresses, state);
         let result = action(&mut Allocator {
             local_node: *node,
             ..self.view.allocator()
         });
-        swap(&mut self.view.addresses.ranges, &mut state.ranges);
-        swap(&mut self.view.addresses.transfers, &mut state.transfers);
+        swap_private_state(&mut self.view.addresses, state);
         result
     }
 

@@ -25,30 +25,22 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_SHARE_DEMANDS: usize = 8;
 
 impl Allocator<'_> {
-    /// Updates the ranges if anything has changed that affects them.
+    /// Completes transfers, answers requests of other nodes, and sends own requests, if anything has changed that affects them.
     ///
     /// `new_nets` have got a name or their first claim. `have_hosts_changed` refers to the addresses that hosts use for other purposes.
-    pub(crate) fn update(&mut self, mut new_nets: BTreeSet<AppNet>, have_hosts_changed: bool) {
-        let state = &mut *self.addresses;
-        state.new_nets.append(&mut new_nets);
-        state.have_hosts_changed |= have_hosts_changed;
-        if take(&mut state.published.has_changed)
-            || state.needs_update()
-            || state.have_hosts_changed
-            || !state.new_nets.is_empty()
-        {
-            self.update_ranges();
+    pub(crate) fn update(&mut self, new_nets: BTreeSet<AppNet>, have_hosts_changed: bool) {
+        let has_changed = take(&mut self.addresses.published.has_changed) || !new_nets.is_empty();
+        if have_hosts_changed {
+            self.addresses.subnets.check_again();
+        } else if !has_changed && !self.addresses.needs_update {
+            return;
         }
-    }
-
-    /// Completes transfers, answers requests of other nodes, and sends own requests.
-    pub(crate) fn update_ranges(&mut self) {
         let Some(owner) = self.range_owner(self.local_node) else {
             return;
         };
-        self.addresses.transfers.needs_update = false;
+        self.addresses.needs_update = false;
         self.correct_restored_ranges(owner);
-        self.collect_range_changes();
+        self.collect_range_changes(new_nets);
         self.complete_transfers(owner);
         self.answer_requests(owner);
         self.reclaim_unowned(owner);
@@ -63,28 +55,24 @@ impl Allocator<'_> {
     }
 
     /// Queues the networks and /16s that changes may have affected.
-    fn collect_range_changes(&mut self) {
-        let mut nets = take(&mut self.addresses.new_nets);
+    fn collect_range_changes(&mut self, mut nets: BTreeSet<AppNet>) {
         let mut blocks = take(&mut self.addresses.published.changed_blocks);
         self.addresses.subnets.is_waiting &=
-            !self.addresses.transfers.have_members_changed && blocks.is_empty();
-        if take(&mut self.addresses.have_hosts_changed) {
-            self.addresses.subnets.check_again();
-        }
+            !self.addresses.have_members_changed && blocks.is_empty();
         // The node that reclaims addresses is a replica node, too.
         if !self.members.is_replica_node(self.local_node) {
-            self.addresses.transfers.unchecked_nets.clear();
+            self.addresses.unchecked_nets.clear();
             return;
         }
-        if take(&mut self.addresses.transfers.have_members_changed) {
+        if take(&mut self.addresses.have_members_changed) {
             let named = self.networks.table.live_nets();
             nets.extend(named.chain(self.claims.claimed_nets()));
             blocks.extend(self.addresses.published.owned_blocks());
             blocks.extend(self.pool_blocks_to_reclaim());
         }
         blocks.extend(nets.iter().copied().map(block_of));
-        self.addresses.transfers.unchecked_blocks.extend(blocks);
-        self.addresses.transfers.unchecked_nets.extend(nets);
+        self.addresses.unchecked_blocks.extend(blocks);
+        self.addresses.unchecked_nets.extend(nets);
     }
 
     fn complete_transfers(&mut self, local: RangeOwner) {
@@ -107,7 +95,7 @@ impl Allocator<'_> {
                 continue;
             };
             self.addresses.subnets.note_refusal(node, net);
-            if let Some(demand) = self.addresses.transfers.demands.get_mut(&net)
+            if let Some(demand) = self.addresses.demands.get_mut(&net)
                 && !demand.awaits_reclaim
             {
                 demand.declined_by.insert(node);
@@ -135,7 +123,6 @@ impl Allocator<'_> {
                 && !self.addresses.ranges.has_answered(receiver.node, request)
             {
                 self.addresses
-                    .transfers
                     .unchecked_blocks
                     .insert(block_of(request.net));
                 let (net, count) = (request.net, request.count);
@@ -163,8 +150,8 @@ impl Allocator<'_> {
     /// Requests a share of each network in advance, so that the network does not depend on one node.
     fn demand_shares(&mut self, local: RangeOwner) {
         let none = BTreeSet::new();
-        while self.addresses.transfers.demands.len() < MAX_SHARE_DEMANDS
-            && let Some(net) = self.addresses.transfers.unchecked_nets.pop_first()
+        while self.addresses.demands.len() < MAX_SHARE_DEMANDS
+            && let Some(net) = self.addresses.unchecked_nets.pop_first()
         {
             let owned =
                 self.addresses
@@ -177,16 +164,16 @@ impl Allocator<'_> {
     }
 
     fn drop_finished_demands(&mut self) {
-        let mut demands = take(&mut self.addresses.transfers.demands);
+        let mut demands = take(&mut self.addresses.demands);
         demands.retain(|net, demand| {
             demand.last_needed.elapsed() < DEMAND_TTL && !self.has_free_address(*net)
         });
-        self.addresses.transfers.demands = demands;
+        self.addresses.demands = demands;
     }
 
     /// Requests addresses in networks where this node needs one and has none.
     fn send_requests(&mut self, local: RangeOwner) {
-        let mut demands = take(&mut self.addresses.transfers.demands);
+        let mut demands = take(&mut self.addresses.demands);
         // Older demands come first, so that a container never waits for the shares of all networks.
         let mut by_age: Vec<_> = demands.iter_mut().collect();
         by_age.sort_by_key(|(_, demand)| demand.created);
@@ -203,20 +190,17 @@ impl Allocator<'_> {
                 continue;
             };
             if owner == local {
-                self.addresses
-                    .transfers
-                    .unchecked_blocks
-                    .insert(block_of(*net));
+                self.addresses.unchecked_blocks.insert(block_of(*net));
                 continue;
             }
             let share = self.share_size(*net);
-            self.addresses.ranges.request(owner, *net, share);
+            self.addresses.ranges.request(owner, *net, share, None);
             demand.last_request = Some(Instant::now());
             demand.awaits_reclaim = granting.is_none();
         }
         // Any change can help while a demand is open.
-        self.addresses.transfers.needs_update |= !demands.is_empty();
-        self.addresses.transfers.demands = demands;
+        self.addresses.needs_update |= !demands.is_empty();
+        self.addresses.demands = demands;
     }
 
     /// Returns the member with the most free addresses.

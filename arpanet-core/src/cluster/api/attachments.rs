@@ -3,10 +3,9 @@
 use std::net::Ipv4Addr;
 
 use crate::cluster::containers::{
-    AddressOverrides, effective_addresses, is_privileged, requested_net,
+    AddressOverrides, attach_addrs, effective_addresses, is_privileged, requested_net,
 };
 use crate::cluster::handle::Cluster;
-use crate::overlay::AttachAddr;
 use crate::runtime::{Container, ContainerState, NetRequest};
 use crate::{AppAddr, Claim, ContainerName, Error, ErrorKind, Result, label};
 
@@ -108,11 +107,7 @@ impl Cluster {
     /// These are addresses in plugin subnets and flat (/8) addresses. The container does not have to run.
     #[must_use]
     pub fn privileged_addresses(&self, container: &Container) -> Vec<Ipv4Addr> {
-        let spec = &container.spec;
-        let application = effective_addresses(spec).into_iter();
-        let application = application.map(|(addr, _)| AttachAddr::Application(addr));
-        application
-            .chain(spec.plugin.map(AttachAddr::Plugin))
+        attach_addrs(&container.spec)
             .filter(|addr| is_privileged(*addr))
             .map(|addr| addr.ip(self.node().addr))
             .collect()
@@ -134,7 +129,7 @@ impl Cluster {
                 )
             })
         });
-        let failed = view.containers.assignment_problem(&container.name);
+        let failed = view.containers.assignment_problems.get(&container.name);
         ambiguous.chain(failed.cloned()).collect()
     }
 

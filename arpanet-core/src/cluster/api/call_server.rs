@@ -35,8 +35,13 @@ enum Response {
 }
 
 impl Cluster {
-    /// See [`serve_call`](Self::serve_call).
-    pub(super) async fn answer_call(self, stream: impl CallStream) -> io::Result<()> {
+    /// Serves one call of another node on a connection of its [`CallTransport`](crate::cluster::CallTransport).
+    ///
+    /// The caller must have been authenticated. The call is cancelled if the connection is closed or this future is dropped.
+    ///
+    /// # Errors
+    /// Those of the connection. Errors of the call are sent to the caller.
+    pub async fn serve_call(self, stream: impl CallStream) -> io::Result<()> {
         let (mut reader, mut writer) = tokio::io::split(stream);
         let request = timeout(REQUEST_TIMEOUT, Frame::read(&mut reader)).await??;
         let response = tokio::select! {

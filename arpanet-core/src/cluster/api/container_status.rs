@@ -7,14 +7,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use crate::cluster::containers::has_public_ports;
+use crate::cluster::containers::{attach_addrs, has_public_ports};
 use crate::cluster::handle::Cluster;
 use crate::cluster::remote::Request;
 use crate::cluster::traffic::{ClusterContainers, ContainerStatus};
 use crate::health::ContainerHealth;
 use crate::runtime::{Container, ContainerState, NetRequest};
 use crate::watch::{Change, Watch, WatchHub};
-use crate::{AppAddr, ContainerName, NodeAddr, Result, label};
+use crate::{ContainerName, NodeAddr, Result, label};
 
 /// Time for which a list waits for the connection to a node that is not known to be down yet.
 const LIST_CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
@@ -94,11 +94,8 @@ impl Cluster {
             else {
                 continue;
             };
-            let addresses = Self::container_addresses(container)
-                .into_iter()
-                .map(AppAddr::ip);
-            let plugin = container.spec.plugin.map(|block| local_node.plugin(block));
-            unhealthy.extend(addresses.chain(plugin).map(|ip| (ip, health.clone())));
+            let ips = attach_addrs(&container.spec).map(|addr| addr.ip(local_node));
+            unhealthy.extend(ips.map(|ip| (ip, health.clone())));
         }
         unhealthy
     }

@@ -4,11 +4,11 @@ use std::net::Ipv4Addr;
 
 use super::node_choice::check_socket;
 use super::node_runtime::NodeRuntime;
-use crate::cluster::containers::{LOGICAL_TIME_LABEL, is_made_from, requested_net};
+use crate::cluster::containers::{LOGICAL_TIME_LABEL, is_made_from, requested_net, spec_addresses};
 use crate::cluster::handle::Cluster;
 use crate::cluster::node::NodeContext;
 use crate::runtime::{Container, ContainerSpec, ContainerState, NetRequest};
-use crate::{AppNet, ContainerName, Error, ErrorKind, NodeAddr, Result};
+use crate::{AppAddr, AppNet, ContainerName, Error, ErrorKind, NodeAddr, Result};
 
 /// # Running containers
 impl Cluster {
@@ -230,14 +230,7 @@ impl<'a> PendingContainer<'a> {
     /// Notes that the runtime is about to create the container.
     fn mark_creating(&mut self, complete_spec: &ContainerSpec) {
         self.may_exist = true;
-        let addrs = complete_spec
-            .nets
-            .iter()
-            .filter_map(|request| match request {
-                NetRequest::Addr(addr) => Some(addr.ip()),
-                _ => None,
-            });
-        self.addrs = addrs.collect();
+        self.addrs = spec_addresses(complete_spec).map(AppAddr::ip).collect();
     }
 }
 

@@ -1,6 +1,7 @@
 //! Join tokens, the cluster password and the cluster key.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::admission::{
@@ -33,7 +34,7 @@ impl Cluster {
         node.check_is_server("create tokens")?;
         let token = JoinToken::new(request.role, node.admission.generate_token_secret()?);
         let TokenVerifier { id, public_key } = node.admission.token_verifier(&token)?;
-        let now = TokenUses::new(self.reconciler()).time_since_1970();
+        let now = node.time_since_1970();
         let record = TokenRecord {
             public_key,
             issuer: node.current_membership()?.public_key,
@@ -72,7 +73,7 @@ impl Cluster {
         let node = self.node();
         node.check_is_server("list tokens")?;
         let roster = node.discovery.roster().await?;
-        let now = TokenUses::new(self.reconciler()).time_since_1970();
+        let now = node.time_since_1970();
         let view = node.view();
         let tokens = view.tokens.iter();
         let mut tokens: Vec<TokenStatus> = tokens
@@ -106,7 +107,7 @@ impl Cluster {
             return Err(Error::new(ErrorKind::InvalidInput, message)
                 .with_hint("arpanet2 token ls lists the ids"));
         }
-        let uses = TokenUses::new(self.reconciler());
+        let uses = TokenUses(Arc::clone(self.reconciler()));
         uses.token_status(&id).await?;
         uses.change_token(&id, |token| token.revoked = true);
         self.reconciler()

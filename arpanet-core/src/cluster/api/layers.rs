@@ -1,12 +1,10 @@
 //! Gives access to the layers below a node, and to its other interfaces.
 
-use std::io;
 use std::sync::Arc;
 
 use super::local_api::LocalApi;
 use crate::cluster::handle::Cluster;
 use crate::cluster::plumbing::Plumbing;
-use crate::cluster::remote::CallStream;
 use crate::{ClusterApi, Discovery, Error, ErrorKind, KeyValue, Overlay, Result, Runtime};
 
 /// # Layers
@@ -53,15 +51,5 @@ impl Cluster {
     #[must_use]
     pub const fn plumbing(&self) -> Plumbing<'_> {
         Plumbing(self)
-    }
-
-    /// Serves one call of another node on a connection of its [`CallTransport`](crate::cluster::CallTransport).
-    ///
-    /// The caller must have been authenticated. The call is cancelled if the connection is closed or this future is dropped.
-    ///
-    /// # Errors
-    /// Those of the connection. Errors of the call are sent to the caller.
-    pub async fn serve_call(self, stream: impl CallStream) -> io::Result<()> {
-        self.answer_call(stream).await
     }
 }

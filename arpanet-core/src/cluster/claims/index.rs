@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 
@@ -14,7 +15,11 @@ use crate::support::multimap::decrement;
 use crate::{AppAddr, AppNet, Claim, ContainerName, NodeAddr};
 
 /// A claim, and whether its node is suspended.
-pub(super) type ClaimEntry = (Claim, bool);
+#[derive(Debug)]
+pub(super) struct ClaimEntry {
+    pub(super) claim: Claim,
+    pub(super) is_suspended: bool,
+}
 
 /// Changes of the claims. The reconciler resets each field when it handles the change.
 #[derive(Debug, Default)]
@@ -32,9 +37,9 @@ struct ClaimChanges {
 /// The claims of all nodes. Each one is decoded once, when its record changes.
 #[derive(Debug, Default)]
 pub(crate) struct ClaimIndex {
-    pub(super) by_owner: BTreeMap<NodeAddr, BTreeMap<RecordKey, ClaimEntry>>,
+    pub(super) by_owner: BTreeMap<NodeAddr, BTreeMap<RecordKey, Arc<ClaimEntry>>>,
     /// Most addresses have one claim.
-    pub(super) by_ip: BTreeMap<Ipv4Addr, Vec<ClaimEntry>>,
+    pub(super) by_ip: BTreeMap<Ipv4Addr, Vec<Arc<ClaimEntry>>>,
     /// The containers that get no traffic. `None` until they are known.
     hidden: Option<BTreeSet<(NodeAddr, ContainerName)>>,
     changes: ClaimChanges,
@@ -73,8 +78,11 @@ impl ClaimIndex {
         if !claim.former_addresses.is_empty() {
             *self.successor_claims.entry(ip).or_default() += 1;
         }
-        let entry = (claim, record.suspended);
-        self.by_ip.entry(ip).or_default().push(entry.clone());
+        let entry = Arc::new(ClaimEntry {
+            claim,
+            is_suspended: record.suspended,
+        });
+        self.by_ip.entry(ip).or_default().push(Arc::clone(&entry));
         self.by_owner
             .entry(owner)
             .or_default()
@@ -83,14 +91,14 @@ impl ClaimIndex {
 
     /// Removes the claim of a record, if it has one.
     pub(crate) fn remove_record(&mut self, owner: NodeAddr, key: &str) {
-        let Some((claim, is_suspended)) = self
+        let Some(entry) = self
             .by_owner
             .get_mut(&owner)
-            .and_then(|claims| claims.remove(key))
+            .and_then(|all| all.remove(key))
         else {
             return;
         };
-        let ip = claim.addr.ip();
+        let (claim, ip) = (&entry.claim, entry.claim.addr.ip());
         match claim.net() {
             Some(net) => decrement(&mut self.claims_per_net, &net),
             None => decrement(&mut self.flat_claims, &ip),
@@ -100,14 +108,14 @@ impl ClaimIndex {
             decrement(&mut self.successor_claims, &ip);
         }
         if let Some(claims_of_ip) = self.by_ip.get_mut(&ip) {
-            if let Some(position) = claims_of_ip.iter().position(|(other, _)| *other == claim) {
+            if let Some(position) = claims_of_ip.iter().position(|it| Arc::ptr_eq(it, &entry)) {
                 claims_of_ip.swap_remove(position);
             }
             if claims_of_ip.is_empty() {
                 self.by_ip.remove(&ip);
             }
         }
-        self.mark_claim_changed(&claim, is_suspended);
+        self.mark_claim_changed(claim, entry.is_suspended);
     }
 
     /// Notes the addition or removal of a claim. Call this before the addition, or after the removal.
@@ -118,13 +126,14 @@ impl ClaimIndex {
         self.changes.redirects = true;
         self.changes.claims.insert(ip);
         let others = self.by_ip.get(&ip).map_or(&[][..], Vec::as_slice);
-        let has_same_route = |(other, is_other_suspended): &(Claim, bool)| {
+        let has_same_route = |entry: &Arc<ClaimEntry>| {
+            let other = &entry.claim;
             (other.node, other.addr, &other.network) == (claim.node, claim.addr, &claim.network)
                 && !is_suspended
-                && !is_other_suspended
+                && !entry.is_suspended
         };
         if others.is_empty() || !others.iter().all(has_same_route) {
-            let rivals = others.iter().map(|(other, _)| other.node);
+            let rivals = others.iter().map(|other| other.claim.node);
             self.changes.nodes.extend(rivals.chain([claim.node]));
         }
     }
@@ -133,7 +142,7 @@ impl ClaimIndex {
     pub(crate) fn mark_claims_changed(&mut self, net: AppNet) {
         let block = block_of(net).cidr();
         let claims = self.by_ip.range(block.network()..=block.broadcast());
-        for (claim, _) in claims.flat_map(|(_, claims)| claims) {
+        for claim in claims.flat_map(|(_, all)| all).map(|entry| &entry.claim) {
             if claim.net().is_some_and(|other| other.overlaps(net)) {
                 self.changes.claims.insert(claim.addr.ip());
                 self.changes.nodes.insert(claim.node);
@@ -177,11 +186,11 @@ impl ClaimIndex {
         let changed = &self.hidden.take().unwrap_or_default() ^ &hidden;
         self.hidden = Some(hidden);
         for (node, container) in &changed {
-            let claims = self.claims_of(*node).map(|(_, claim)| claim);
+            let claims = self.claims_of(*node);
             let claims = claims.filter(|claim| claim.container == *container);
             for ip in Vec::from_iter(claims.map(|claim| claim.addr.ip())) {
                 let rivals = self.by_ip.get(&ip).into_iter().flatten();
-                self.changes.nodes.extend(rivals.map(|(it, _)| it.node));
+                self.changes.nodes.extend(rivals.map(|it| it.claim.node));
                 self.changes.claims.insert(ip);
                 self.changes.redirects = true;
             }
@@ -211,21 +220,19 @@ impl ClaimIndex {
     }
 
     pub(super) fn claim(&self, owner: NodeAddr, key: &str) -> Option<&Claim> {
-        Some(&self.by_owner.get(&owner)?.get(key)?.0)
+        Some(&self.by_owner.get(&owner)?.get(key)?.claim)
     }
 
-    /// Iterates over a node's claims and their keys.
-    pub(crate) fn claims_of(&self, owner: NodeAddr) -> impl Iterator<Item = (&RecordKey, &Claim)> {
+    /// Iterates over a node's claims.
+    pub(crate) fn claims_of(&self, owner: NodeAddr) -> impl Iterator<Item = &Claim> {
         let entries = self.by_owner.get(&owner).into_iter().flatten();
-        entries.map(|(key, (claim, _))| (key, claim))
+        entries.map(|(_, entry)| &entry.claim)
     }
 
     /// Iterates over the claims in a CIDR, including those of suspended nodes.
     pub(crate) fn claims_in(&self, cidr: Ipv4Net) -> impl Iterator<Item = &Claim> {
         let claims = self.by_ip.range(cidr.network()..=cidr.broadcast());
-        claims
-            .flat_map(|(_, claims)| claims)
-            .map(|(claim, _)| claim)
+        claims.flat_map(|(_, all)| all).map(|entry| &entry.claim)
     }
 
     /// Returns the claimed addresses in a CIDR, including those of suspended nodes.

@@ -40,7 +40,7 @@ pub(crate) struct LocalClaims {
     /// See [`IpamState::claim_times`].
     pub(super) claim_times: BTreeMap<AppAddr, u64>,
     /// See [`IpamState::container_addrs`].
-    container_addrs: BTreeSet<AppAddr>,
+    pub(crate) container_addrs: BTreeSet<AppAddr>,
     pub(crate) clock: ClaimClock,
     pub(crate) restarts: Restarts,
     /// Addresses that could not be reserved, because another node holds them. An event is due for their containers.
@@ -90,14 +90,9 @@ impl LocalClaims {
         self.runs.get(name)?.claim_times.get(&addr).copied()
     }
 
-    /// Returns the addresses of this host's containers, including stopped ones that can start again.
-    pub(crate) const fn container_addresses(&self) -> &BTreeSet<AppAddr> {
-        &self.container_addrs
-    }
-
-    /// Adds the addresses that a container is about to get.
-    pub(crate) fn add_container_addresses(&mut self, addrs: impl Iterator<Item = AppAddr>) {
-        self.container_addrs.extend(addrs);
+    /// Returns the logical time of an attachment of an earlier process.
+    pub(super) fn adopted_time(&self, addr: AppAddr) -> Option<u64> {
+        self.adopted.get(&addr)?.1
     }
 
     /// Notes the addresses of all containers. A restarted node needs them while the runtime is not available.

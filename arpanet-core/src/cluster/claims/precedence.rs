@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use serde::Serialize;
 
@@ -41,32 +42,28 @@ pub(crate) struct ClaimRecord<'a> {
 }
 
 impl ClaimIndex {
-    /// Whether the node of a claim is suspended. `None` for an unknown claim.
-    fn is_suspended(&self, owner: NodeAddr, key: &str) -> Option<bool> {
-        Some(self.by_owner.get(&owner)?.get(key)?.1)
-    }
-
     /// Iterates over the claims of reachable nodes to an address, without those of hidden containers.
     pub(crate) fn current_claims(&self, ip: Ipv4Addr) -> impl Iterator<Item = &Claim> {
         let claims = self.by_ip.get(&ip).into_iter().flatten();
-        let reachable = claims.filter(|it| !it.1).map(|it| &it.0);
+        let reachable = claims.filter(|it| !it.is_suspended).map(|it| &it.claim);
         reachable.filter(|claim| !self.is_of_hidden(claim))
     }
 
     /// Returns the claim with the highest precedence, and whether its node is suspended.
     ///
     /// Reachable nodes come first, and among them the containers that are not hidden.
-    fn winning_claim<'a>(&self, claims_of_ip: &'a [ClaimEntry]) -> Option<&'a ClaimEntry> {
-        let class =
-            |(claim, is_suspended): &(Claim, bool)| (*is_suspended, self.is_of_hidden(claim));
-        (claims_of_ip.iter())
-            .min_by(|a, b| (class(a).cmp(&class(b))).then_with(|| a.0.cmp_precedence(&b.0)))
+    fn winning_claim<'a>(&self, entries: &'a [Arc<ClaimEntry>]) -> Option<&'a ClaimEntry> {
+        let class = |entry: &ClaimEntry| (entry.is_suspended, self.is_of_hidden(&entry.claim));
+        entries.iter().map(|entry| &**entry).min_by(|a, b| {
+            let by_class = class(a).cmp(&class(b));
+            by_class.then_with(|| a.claim.cmp_precedence(&b.claim))
+        })
     }
 
     /// Returns the claim that holds an address. Claims of suspended nodes are ignored.
     pub(crate) fn holder(&self, ip: Ipv4Addr) -> Option<&Claim> {
-        let (claim, is_suspended) = self.winning_claim(self.by_ip.get(&ip)?)?;
-        (!is_suspended).then_some(claim)
+        let winner = self.winning_claim(self.by_ip.get(&ip)?)?;
+        (!winner.is_suspended).then_some(&winner.claim)
     }
 
     /// Returns the claim that holds each address. Claims of suspended nodes are included if nobody else has claimed the
@@ -74,9 +71,7 @@ impl ClaimIndex {
     pub(crate) fn winning_claims(&self) -> BTreeMap<Ipv4Addr, Claim> {
         let claims = self.by_ip.iter();
         claims
-            .filter_map(|(ip, claims_of_ip)| {
-                Some((*ip, self.winning_claim(claims_of_ip)?.0.clone()))
-            })
+            .filter_map(|(ip, entries)| Some((*ip, self.winning_claim(entries)?.claim.clone())))
             .collect()
     }
 
@@ -85,12 +80,12 @@ impl ClaimIndex {
     /// A suspended node keeps its routes unless another node has claimed the address. It can then return without a change of
     /// routes.
     pub(crate) fn held_claims(&self, owner: NodeAddr) -> impl Iterator<Item = &Claim> {
-        self.claims_of(owner)
-            .filter(move |(key, claim)| match self.holder(claim.addr.ip()) {
-                Some(holder) => holder == *claim,
-                None => self.is_suspended(owner, key) == Some(true),
-            })
-            .map(|(_, claim)| claim)
+        let entries = self.by_owner.get(&owner).into_iter().flatten();
+        let held = entries.filter(move |(_, entry)| match self.holder(entry.claim.addr.ip()) {
+            Some(holder) => *holder == entry.claim,
+            None => entry.is_suspended,
+        });
+        held.map(|(_, entry)| &entry.claim)
     }
 
     /// Iterates over the claims of other nodes to an address, including unreachable nodes.
@@ -109,7 +104,8 @@ impl ClaimIndex {
     pub(super) fn remote_holder(&self, local_node: NodeAddr, ip: Ipv4Addr) -> Option<&Claim> {
         let is_current = |claim: &&Claim| {
             let key = record::claim_key(ip, &claim.container);
-            self.is_suspended(claim.node, &key) == Some(false) && !self.is_of_hidden(claim)
+            let entry = self.by_owner.get(&claim.node).and_then(|all| all.get(&key));
+            entry.is_some_and(|entry| !entry.is_suspended) && !self.is_of_hidden(claim)
         };
         let claims = self.remote_claims(local_node, ip).filter(is_current);
         claims.min_by_key(|claim| {

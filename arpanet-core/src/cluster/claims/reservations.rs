@@ -8,19 +8,15 @@ use super::precedence::{address_held_error, is_reservation};
 use crate::{AppAddr, AppNet, Claim, Error, Result};
 
 impl HostClaims<'_> {
-    /// Restores the reservations of an earlier process from this node's records.
-    pub(crate) fn adopt_reservations(&mut self) {
-        let reservations: Vec<(AppAddr, u64)> = self
-            .claims
-            .claims_of(self.local_node)
-            .filter(|(_, claim)| is_reservation(self.local_node, claim))
-            .map(|(_, claim)| (claim.addr, claim.logical_time))
-            .collect();
-        for (addr, logical_time) in reservations {
-            self.local_claims
-                .reserved
-                .entry(addr)
-                .or_insert(logical_time);
+    /// Restores the reservations of an earlier process, and the last addresses of its containers, from this node's records.
+    pub(crate) fn adopt_records(&mut self) {
+        for claim in self.claims.claims_of(self.local_node) {
+            if is_reservation(self.local_node, claim) {
+                let reserved = self.local_claims.reserved.entry(claim.addr);
+                reserved.or_insert(claim.logical_time);
+            } else {
+                self.local_claims.restarts.adopt_claim(claim);
+            }
         }
     }
 

@@ -9,11 +9,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::index::ClaimIndex;
-use super::precedence::is_reservation;
 use crate::cluster::containers::{LocalContainers, effective_addresses};
 use crate::runtime::{Container, ContainerState};
 use crate::watch::Change;
-use crate::{AppAddr, AppNet, ContainerName, NodeAddr};
+use crate::{AppAddr, AppNet, Claim, ContainerName, NodeAddr};
 
 /// Docker waits up to a minute before it applies a restart policy.
 const RESTART_TIME: Duration = Duration::from_secs(90);
@@ -93,17 +92,13 @@ impl Restarts {
         self.released.insert(addr, Instant::now());
     }
 
-    /// Reads the addresses that containers had before a reboot from this node's records.
-    pub(crate) fn adopt_last_runs(&mut self, local_node: NodeAddr, claims: &ClaimIndex) {
-        let claims = claims.claims_of(local_node).map(|(_, claim)| claim);
-        for claim in claims.filter(|claim| !is_reservation(local_node, claim)) {
-            let run = self.last_runs.entry(claim.container.clone());
-            let run = run.or_default();
-            match &run.id {
-                None => run.addresses.push(claim.addr),
-                Some(_) if run.addresses.contains(&claim.addr) => {}
-                Some(_) => run.earlier.push(claim.addr),
-            }
+    /// Notes an address that a container had before a reboot.
+    pub(super) fn adopt_claim(&mut self, claim: &Claim) {
+        let run = self.last_runs.entry(claim.container.clone()).or_default();
+        match &run.id {
+            None => run.addresses.push(claim.addr),
+            Some(_) if run.addresses.contains(&claim.addr) => {}
+            Some(_) => run.earlier.push(claim.addr),
         }
     }
 

@@ -49,11 +49,7 @@ impl HostClaims<'_> {
             .copied()
             .collect::<Vec<_>>()
         {
-            let adopted = self
-                .local_claims
-                .adopted
-                .get(&addr)
-                .and_then(|(_, time)| *time);
+            let adopted = self.local_claims.adopted_time(addr);
             let time = adopted.unwrap_or_else(|| self.new_claim_time(addr.ip()));
             self.local_claims.reserved.insert(addr, time);
         }
@@ -221,11 +217,7 @@ impl HostClaims<'_> {
             let users = self.containers.addresses_in(addr.ip().into());
             let names = users.flat_map(|(_, names)| names);
             let times = names.filter_map(|name| self.local_claims.time_of(name, addr));
-            let adopted = self
-                .local_claims
-                .adopted
-                .get(&addr)
-                .and_then(|(_, time)| *time);
+            let adopted = self.local_claims.adopted_time(addr);
             match times.chain(adopted).min() {
                 Some(earliest) => self.local_claims.claim_times.insert(addr, earliest),
                 None => self.local_claims.claim_times.remove(&addr),

@@ -10,7 +10,7 @@ use crate::{ContainerName, Error, ErrorKind, Result};
 pub(crate) struct Creations {
     starting: BTreeSet<ContainerName>,
     /// Containers that could not be started, and must be removed.
-    failed: BTreeSet<ContainerName>,
+    pub(crate) failed: BTreeSet<ContainerName>,
 }
 
 impl Creations {
@@ -40,15 +40,6 @@ impl Creations {
 
     pub(crate) fn is_starting(&self, name: &ContainerName) -> bool {
         self.starting.contains(name)
-    }
-
-    /// Returns the containers that must be removed.
-    pub(crate) const fn failed(&self) -> &BTreeSet<ContainerName> {
-        &self.failed
-    }
-
-    pub(crate) fn mark_removed(&mut self, name: &ContainerName) {
-        self.failed.remove(name);
     }
 
     fn unused_name(&self, containers: &LocalContainers) -> Result<ContainerName> {

@@ -31,7 +31,7 @@ pub(crate) struct LocalContainers {
     /// Containers that may lack an address in a requested network.
     maybe_unassigned: BTreeSet<ContainerName>,
     /// The reason why the last assignment of addresses has failed, by container.
-    assignment_problems: BTreeMap<ContainerName, String>,
+    pub(crate) assignment_problems: BTreeMap<ContainerName, String>,
     /// Whether the stored state has the current addresses.
     are_addresses_recorded: bool,
 }
@@ -188,13 +188,5 @@ impl LocalContainers {
         self.assignment_problems
             .retain(|name, _| names.contains(name));
         names
-    }
-
-    pub(crate) fn set_assignment_problems(&mut self, problems: BTreeMap<ContainerName, String>) {
-        self.assignment_problems = problems;
-    }
-
-    pub(crate) fn assignment_problem(&self, name: &ContainerName) -> Option<&String> {
-        self.assignment_problems.get(name)
     }
 }

@@ -87,7 +87,8 @@ impl AddressOverrides {
     }
 }
 
-fn spec_addresses(spec: &ContainerSpec) -> impl Iterator<Item = AppAddr> {
+/// Iterates over the fixed addresses in a spec, without manual changes.
+pub(crate) fn spec_addresses(spec: &ContainerSpec) -> impl Iterator<Item = AppAddr> {
     spec.nets.iter().filter_map(|request| match request {
         NetRequest::Addr(addr) => Some(*addr),
         NetRequest::Net(_) | NetRequest::Named(_) => None,

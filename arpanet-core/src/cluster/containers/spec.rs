@@ -1,6 +1,6 @@
 //! Reads from a container what the cluster has to do for it.
 
-use super::overrides::ADDRESSES_LABEL;
+use super::overrides::{ADDRESSES_LABEL, effective_addresses};
 use crate::ingress::HomePorts;
 use crate::overlay::{AttachAddr, NetNamespace};
 use crate::runtime::{Container, ContainerSpec, ContainerState, NetRequest, PullPolicy};
@@ -13,6 +13,13 @@ pub(crate) const LOGICAL_TIME_LABEL: &str = "arpanet.logical-time";
 pub(crate) fn active_namespace(container: &Container) -> Option<&NetNamespace> {
     let has_exited = matches!(container.state, ContainerState::Exited { .. });
     container.namespace.as_ref().filter(|_| !has_exited)
+}
+
+/// Iterates over all addresses that a container should have, including the one in a plugin subnet.
+pub(crate) fn attach_addrs(spec: &ContainerSpec) -> impl Iterator<Item = AttachAddr> {
+    let addrs = effective_addresses(spec).into_iter();
+    let addrs = addrs.map(|(addr, _)| AttachAddr::Application(addr));
+    addrs.chain(spec.plugin.map(AttachAddr::Plugin))
 }
 
 /// Returns the network of a request. Flat (/8) addresses and named networks have none.

@@ -23,7 +23,7 @@ pub(crate) struct Members {
     by_node: BTreeMap<NodeAddr, Member>,
     roster: Roster,
     /// The cluster keys, if discovery supports key rotation.
-    keys: Option<ClusterKeys>,
+    pub(crate) cluster_keys: Option<ClusterKeys>,
     /// When this process received its first list of members.
     started_at: Option<Instant>,
     /// When each node went down or left. Nodes that this process has never seen alive are missing.
@@ -79,14 +79,6 @@ impl Members {
 
     pub(crate) fn set_roster(&mut self, roster: Roster) {
         self.roster = roster;
-    }
-
-    pub(crate) const fn cluster_keys(&self) -> Option<&ClusterKeys> {
-        self.keys.as_ref()
-    }
-
-    pub(crate) fn set_cluster_keys(&mut self, keys: ClusterKeys) {
-        self.keys = Some(keys);
     }
 
     /// Returns the time since this process received its first list of members.

@@ -24,7 +24,7 @@ pub(crate) struct HostReports {
     /// Whether a report has changed since the allocator has last checked.
     have_changed: bool,
     /// The reports about this host that this process has published, by key.
-    published: BTreeMap<String, Bytes>,
+    pub(crate) published: BTreeMap<String, Bytes>,
 }
 
 fn bounds(cidr: Ipv4Net) -> std::ops::RangeInclusive<u32> {
@@ -98,14 +98,5 @@ impl HostReports {
     /// Iterates over the networks in which an engine differs from the cluster.
     pub(crate) fn differences(&self) -> impl Iterator<Item = &EngineDifference> {
         self.differences.values().flatten()
-    }
-
-    /// Returns the report with this key that this process has published last.
-    pub(crate) fn last_published(&self, key: &str) -> Option<&Bytes> {
-        self.published.get(key)
-    }
-
-    pub(crate) fn set_published(&mut self, key: &str, value: Bytes) {
-        self.published.insert(key.to_owned(), value);
     }
 }

@@ -53,7 +53,7 @@ pub(crate) struct Networks {
     /// Bound subnets that may have no network. Their binding ends with their last container.
     pub(super) unnamed: BTreeSet<AppNet>,
     /// The names of the networks that count as used without a container.
-    kept: BTreeSet<String>,
+    pub(crate) kept: BTreeSet<String>,
     /// Subnets with a new name.
     pub(super) new_nets: BTreeSet<AppNet>,
     /// Whether a name now stands for another network, or for none.
@@ -91,14 +91,6 @@ impl Networks {
     /// Whether a name has changed or lost its network since the last call.
     pub(crate) fn take_name_change(&mut self) -> bool {
         take(&mut self.have_names_changed)
-    }
-
-    pub(crate) fn set_kept(&mut self, names: BTreeSet<String>) {
-        self.kept = names;
-    }
-
-    pub(crate) fn is_kept(&self, name: &str) -> bool {
-        self.kept.contains(name)
     }
 
     /// Replaces the name of a network by its CIDR.

@@ -79,7 +79,7 @@ impl NodeContext {
 
     /// Stores addresses before a container gets them. Otherwise, a node that restarts without its runtime could reserve them again.
     async fn store_container_addresses(&self, addrs: impl Iterator<Item = AppAddr>) {
-        self.view().local_claims.add_container_addresses(addrs);
+        self.view().local_claims.container_addrs.extend(addrs);
         // A full or blocked disk must not keep a container from its network. The reconciler reports it.
         if self.save_current_ipam_state().is_ok() {
             let _ = tokio::time::timeout(STORE_TIMEOUT, self.membership.flush()).await;
@@ -103,21 +103,17 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Stores the networks to which subnets are bound, in the background. Returns whether a container can rely on them.
+    /// Waits until the subnets of `bindings` keep their networks after a power cut.
     ///
     /// A container has only its subnet. After a power cut, an unstored binding would put it into another network with that subnet.
-    fn save_bindings(&self) -> bool {
+    pub(crate) async fn flush_bindings(&self, bindings: &[Arc<()>]) {
+        if bindings.is_empty() {
+            return;
+        }
         let saved = self.view().save_bindings(&self.membership);
         // Containers also start while the disk is full, or the node is starting.
-        saved.unwrap_or(true) || self.membership.current().is_none()
-    }
-
-    /// Waits until the subnets of `bindings` keep their networks after a power cut.
-    pub(crate) async fn flush_bindings(&self, bindings: &[Arc<()>]) {
-        if !bindings.is_empty()
-            && !self.save_bindings()
-            && let Err(error) = self.membership.flush().await
-        {
+        let must_wait = matches!(saved, Ok(false)) && self.membership.current().is_some();
+        if must_wait && let Err(error) = self.membership.flush().await {
             tracing::warn!(%error, "could not store the networks of this host's containers");
         }
     }

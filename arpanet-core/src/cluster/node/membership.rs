@@ -1,7 +1,7 @@
 //! The role of this node, and the keys with which it admits others.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use super::context::{Lifecycle, NodeContext};
 use crate::admission::{ClusterKeys, Membership};
@@ -18,6 +18,12 @@ impl NodeContext {
             let message = format!("node {} is not in a cluster", self.addr);
             Error::new(ErrorKind::Unavailable, message)
         })
+    }
+
+    /// Reads the clock by which tokens expire.
+    pub(crate) fn time_since_1970(&self) -> Duration {
+        let now = self.admission.now();
+        now.duration_since(UNIX_EPOCH).unwrap_or_default()
     }
 
     /// Fails on a client. `action` completes the sentence "a client cannot".

@@ -51,7 +51,7 @@ impl NodeContext {
         let value = record::encode(&items)?;
         let is_current = {
             let mut view = self.view();
-            let previous = view.networks.reports.last_published(key).cloned();
+            let previous = view.networks.reports.published.get(key).cloned();
             view.networks.reports.update(self.addr, key, &value);
             match previous {
                 Some(previous) => previous == value,
@@ -61,7 +61,8 @@ impl NodeContext {
         };
         if !is_current && self.discovery.capabilities().records {
             self.discovery.publish(key, value.clone()).await?;
-            self.view().networks.reports.set_published(key, value);
+            let published = &mut self.view().networks.reports.published;
+            published.insert(key.to_owned(), value);
         }
         Ok(())
     }

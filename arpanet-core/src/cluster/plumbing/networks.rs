@@ -117,7 +117,7 @@ impl Plumbing<'_> {
     /// Subscribes to the names of networks that are created or removed. A subscriber that is 256 names behind loses the oldest.
     #[must_use]
     pub fn network_changes(self) -> broadcast::Receiver<String> {
-        self.reconciler().network_changes()
+        self.reconciler().network_changes.subscribe()
     }
 
     /// Returns the nodes on which a container has an address in the network with this name. The set is empty for an unknown name.
@@ -136,14 +136,14 @@ impl Plumbing<'_> {
     pub fn is_network_used_elsewhere(self, name: &str) -> bool {
         let nodes = self.nodes_in_network(name);
         nodes.iter().any(|node| *node != self.node().addr)
-            || self.node().view().networks.is_kept(name)
+            || self.node().view().networks.kept.contains(name)
     }
 
     /// Replaces the names of the networks that count as [used](Self::is_network_used_elsewhere), although no container needs to run in them.
     ///
     /// The cluster endpoint names those in which a move, a deploy or a failover will start a container. This lasts until this node stops.
     pub fn set_kept_networks(self, names: BTreeSet<String>) {
-        self.node().view().networks.set_kept(names);
+        self.node().view().networks.kept = names;
     }
 
     /// Returns the subnets of all networks, and of the removed ones that an engine retains.

@@ -77,7 +77,7 @@ impl Plumbing<'_> {
     #[must_use]
     pub fn claims_of(self, node: NodeAddr, name: &ContainerName) -> Vec<Claim> {
         let view = self.node().view();
-        let claims = view.claims.claims_of(node).map(|it| it.1);
+        let claims = view.claims.claims_of(node);
         claims.filter(|it| it.container == *name).cloned().collect()
     }
 

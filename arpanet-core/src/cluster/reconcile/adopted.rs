@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use super::applied::{Attachments, ContainerPass};
 use super::report::ReconcileReport;
 use super::writes::{Subject, Writes};
-use crate::cluster::containers::{LocalContainers, active_namespace, effective_addresses};
+use crate::cluster::containers::{active_namespace, attach_addrs};
 use crate::cluster::traffic::is_instance_of;
 use crate::discovery::{Health, Instance, Selector};
 use crate::overlay::{AttachAddr, Attachment};
@@ -37,37 +37,22 @@ fn adopted_instances(
         .collect()
 }
 
-/// Returns the attachments that the running containers need, by their addresses. Containers in conflict share an address.
-fn needed_attachments(containers: &LocalContainers) -> BTreeMap<AttachAddr, Vec<Attachment>> {
-    let mut needed = BTreeMap::<_, Vec<_>>::new();
-    for (name, container) in containers.iter() {
-        let Some(namespace) = active_namespace(container) else {
-            continue;
-        };
-        let addrs = effective_addresses(&container.spec).into_iter();
-        let addrs = addrs.map(|(addr, _)| AttachAddr::Application(addr));
-        for addr in addrs.chain(container.spec.plugin.map(AttachAddr::Plugin)) {
-            let attachment = Attachment::new(name.clone(), namespace.clone(), addr);
-            needed.entry(addr).or_default().push(attachment);
-        }
-    }
-    needed
-}
-
 impl ContainerPass<'_> {
     /// Applies the renamings that the earlier process has missed, for example in a deploy.
     ///
     /// A renamed container would otherwise count as new. Its link would go down for a moment, and its health would begin as starting.
     pub(super) async fn rename_adopted(&mut self, report: &mut ReconcileReport) {
-        if !self.node.overlay.capabilities().redirects {
-            return;
+        let mut needed: Vec<Attachment> = Vec::new();
+        for container in self.node.view().containers.values() {
+            if let Some(namespace) = active_namespace(container) {
+                let attach =
+                    |addr| Attachment::new(container.name.clone(), namespace.clone(), addr);
+                needed.extend(attach_addrs(&container.spec).map(attach));
+            }
         }
-        let needed = needed_attachments(&self.node.view().containers);
-        for (earlier, addr) in self.applied.adopted_attachments() {
-            if let Some([attachment]) = needed.get(&addr).map(Vec::as_slice)
-                && attachment.container != earlier
-            {
-                report.add_result(self.reattach_address(&earlier, attachment).await);
+        for key in self.applied.adopted_attachments() {
+            if let Some(attachment) = self.find_renaming(&key, None, &needed) {
+                report.add_result(self.reattach_address(&key.0, attachment).await);
             }
         }
     }

@@ -8,7 +8,7 @@ use super::scope::ReconcileScope;
 use crate::cluster::containers::is_privileged;
 use crate::cluster::event::ClusterEvent;
 use crate::cluster::traffic::DesiredContainer;
-use crate::overlay::{AttachAddr, Attachment};
+use crate::overlay::{AttachAddr, Attachment, NetNamespace};
 use crate::{Claim, ContainerName, Result};
 
 impl ContainerPass<'_> {
@@ -52,6 +52,23 @@ impl ContainerPass<'_> {
         Ok(())
     }
 
+    /// Returns the attachment by which a container needs an attached address under a new name.
+    ///
+    /// The `namespace` of the address identifies that container. If it is unknown, only one container may need the address.
+    pub(super) fn find_renaming<'n>(
+        &self,
+        (earlier, addr): &(ContainerName, AttachAddr),
+        namespace: Option<&NetNamespace>,
+        needed: &'n [Attachment],
+    ) -> Option<&'n Attachment> {
+        let mut users = needed.iter().filter(|it| it.addr == *addr);
+        let user = match namespace {
+            Some(namespace) => users.find(|it| it.namespace == *namespace)?,
+            None => users.next().filter(|_| users.next().is_none())?,
+        };
+        (user.container != *earlier && self.node.overlay.capabilities().redirects).then_some(user)
+    }
+
     /// Passes an address on from the `earlier` name of a container.
     ///
     /// An address from an earlier process keeps its unknown namespace, so that this process still configures its link.
@@ -89,14 +106,8 @@ impl ContainerPass<'_> {
         scope: &ReconcileScope,
         report: &mut ReconcileReport,
     ) {
-        let addrs: BTreeSet<(ContainerName, AttachAddr)> = scope
-            .desired
-            .iter()
-            .flat_map(|container| {
-                let addrs = container.attach_addrs();
-                addrs.map(|addr| (container.name.clone(), addr))
-            })
-            .collect();
+        let needed = Vec::from_iter(scope.desired.iter().flat_map(DesiredContainer::attachments));
+        let addrs = BTreeSet::from_iter(needed.iter().map(|it| (it.container.clone(), it.addr)));
         let attached: BTreeSet<_> = scope
             .names
             .iter()
@@ -105,16 +116,9 @@ impl ContainerPass<'_> {
             .collect();
         for key in &attached - &addrs {
             let namespace = self.applied.attached.get(&key).and_then(Option::as_ref);
-            let renamed = scope.desired.iter().find(|it| {
-                namespace == Some(&it.namespace) && it.attach_addrs().any(|addr| addr == key.1)
-            });
-            let result = match renamed.filter(|_| self.node.overlay.capabilities().redirects) {
-                Some(DesiredContainer {
-                    name, namespace, ..
-                }) => {
-                    let attachment = Attachment::new(name.clone(), namespace.clone(), key.1);
-                    self.reattach_address(&key.0, &attachment).await
-                }
+            let renamed = namespace.and_then(|it| self.find_renaming(&key, Some(it), &needed));
+            let result = match renamed {
+                Some(attachment) => self.reattach_address(&key.0, attachment).await,
                 None => self.detach_address(&key).await,
             };
             if let Err(error) = result {

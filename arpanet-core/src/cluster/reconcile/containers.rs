@@ -222,7 +222,7 @@ impl ContainerPass<'_> {
 
     /// Removes all containers that were not started completely.
     async fn remove_failed_containers(&self, report: &mut ReconcileReport) {
-        let failed = self.node.view().creations.failed().clone();
+        let failed = self.node.view().creations.failed.clone();
         for name in failed {
             if let Err(error) = remove_failed_container(self.node, &name).await {
                 report.container_errors.insert(name, error);
@@ -232,8 +232,7 @@ impl ContainerPass<'_> {
 
     /// Returns whether all writes have succeeded.
     pub(crate) async fn write(&mut self, writes: Writes, report: &mut ReconcileReport) -> bool {
-        let outcomes = writes.send(&*self.node.discovery).await;
-        outcomes.record(self.applied, report)
+        writes.send(self.node, self.applied, report).await
     }
 }
 
@@ -243,7 +242,7 @@ pub(super) async fn remove_failed_container(
 ) -> Result<()> {
     node.runtime()?.remove(name).await?;
     let mut view = node.view();
-    view.creations.mark_removed(name);
+    view.creations.failed.remove(name);
     view.containers.remove(name);
     Ok(())
 }

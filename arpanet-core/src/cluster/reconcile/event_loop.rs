@@ -21,7 +21,7 @@ use crate::discovery::{Member, Record, RecordKey};
 use crate::runtime::Container;
 use crate::task::spawn_boxed;
 use crate::watch::{Change, Watch};
-use crate::{ContainerName, Error, ErrorKind, NodeAddr, Result, Runtime};
+use crate::{ContainerName, Error, ErrorKind, NodeAddr, Result};
 
 /// Time that startup first waits for the list of containers.
 ///
@@ -81,11 +81,6 @@ enum ContainerSource {
 }
 
 impl ContainerSource {
-    pub(crate) fn connect(runtime: &Arc<dyn Runtime>) -> Self {
-        let runtime = Arc::clone(runtime);
-        Self::Connecting(Box::pin(async move { runtime.watch().await }))
-    }
-
     /// Waits for the next change.
     async fn ready(&mut self) -> Result<()> {
         match self {
@@ -155,8 +150,7 @@ impl WatchedSources {
             _ => true,
         };
         if let Some(keys) = &mut self.keys {
-            view.members
-                .set_cluster_keys(keys.borrow_and_update().clone());
+            view.members.cluster_keys = Some(keys.borrow_and_update().clone());
         }
         apply_pending(&mut self.members, |change| {
             view.members.apply_change(change)
@@ -175,50 +169,40 @@ impl Reconciler {
 
     /// Starts the reconciler task. When this returns, the first reconciliation has finished.
     pub(crate) async fn spawn(self: &Arc<Self>) -> Result<AbortHandle> {
+        let (node, discovery) = (&self.node, &self.node.discovery);
         let is_foreign = |(_, key): &(NodeAddr, RecordKey)| !record::is_known_key(key);
         let mut sources = WatchedSources {
-            members: self.node.discovery.watch_members().await?,
-            records: match self.node.discovery.capabilities().records {
-                true => Some(
-                    self.node
-                        .discovery
-                        .watch_records("")
-                        .await?
-                        .ignoring(is_foreign),
-                ),
+            members: discovery.watch_members().await?,
+            records: match discovery.capabilities().records {
+                true => Some(discovery.watch_records("").await?.ignoring(is_foreign)),
                 false => None,
             },
-            containers: self
-                .node
-                .runtime
-                .as_ref()
-                .map_or(ContainerSource::None, ContainerSource::connect),
-            keys: match self.node.discovery.capabilities().key_rotation {
-                true => Some(self.node.discovery.watch_keys().await?),
+            containers: match node.runtime.clone() {
+                Some(runtime) => {
+                    ContainerSource::Connecting(Box::pin(async move { runtime.watch().await }))
+                }
+                None => ContainerSource::None,
+            },
+            keys: match discovery.capabilities().key_rotation {
+                true => Some(discovery.watch_keys().await?),
                 false => None,
             },
-            wake_reconciler: Arc::clone(&self.node.wake_reconciler),
+            wake_reconciler: Arc::clone(&node.wake_reconciler),
         };
-        if self.node.runtime.is_some() {
+        if node.runtime.is_some() {
             // After a timeout, the list arrives later.
             timeout(FIRST_LIST_TIMEOUT, sources.containers.ready())
                 .await
                 .unwrap_or(Ok(()))?;
         }
-        sources.apply_pending(&self.node);
-        self.node.view().host_claims().adopt_reservations();
-        {
-            let view = &mut *self.node.view();
-            view.local_claims
-                .restarts
-                .adopt_last_runs(self.node.addr, &view.claims);
-        }
+        sources.apply_pending(node);
+        node.view().host_claims().adopt_records();
         // Stops the health checks when the task ends or startup is cancelled.
         let check_runner = self.checks.spawn();
         let mut reported = KnownProblems::default();
         let needs_retry = self.reconcile_and_report(&mut reported).await;
         self.containers_synced.send_replace(sources.are_connected());
-        let ingress_monitor = spawn_ingress_monitor(&self.node, self.accepts_ports.subscribe());
+        let ingress_monitor = spawn_ingress_monitor(node, self.accepts_ports.subscribe());
         let reconciler = Arc::downgrade(self);
         let task = async move {
             run_reconciler(reconciler, sources, reported, needs_retry).await;

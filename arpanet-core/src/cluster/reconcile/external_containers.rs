@@ -51,9 +51,7 @@ pub(super) async fn assign_requested_addresses(
         let problem = format!("has no address: {error}{}", hint.unwrap_or_default());
         (name.clone(), problem)
     });
-    node.view()
-        .containers
-        .set_assignment_problems(problems.collect());
+    node.view().containers.assignment_problems = problems.collect();
     (errors, is_waiting)
 }
 

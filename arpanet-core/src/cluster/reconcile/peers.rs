@@ -32,9 +32,9 @@ impl PeerSignals {
     ) {
         let others = nodes.iter().filter(|node| **node != local_node);
         let claims = others.flat_map(|node| view.claims.claims_of(*node));
-        let foreign = claims.filter(|(_, claim)| view.networks.is_foreign(claim));
+        let foreign = claims.filter(|claim| view.networks.is_foreign(claim));
         let mut subnets: BTreeSet<_> = foreign
-            .filter_map(|(_, claim)| Some((claim.node, claim.net()?)))
+            .filter_map(|claim| Some((claim.node, claim.net()?)))
             .collect();
         self.foreign_subnets.send_if_modified(|current| {
             subnets.extend(current.iter().filter(|(node, _)| !nodes.contains(node)));
@@ -188,7 +188,7 @@ impl AppliedPeers {
 
     /// Stores rotated keys, and uses them for the admission of further nodes.
     async fn reconcile_keys(&mut self, context: &NodeContext, report: &mut ReconcileReport) {
-        let keys = context.view().members.cluster_keys().cloned();
+        let keys = context.view().members.cluster_keys.clone();
         let Some(keys) = keys.filter(|keys| self.keys.as_ref() != Some(keys)) else {
             return;
         };

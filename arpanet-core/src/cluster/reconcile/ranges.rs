@@ -1,6 +1,6 @@
 //! Stores this node's ranges, requests and grants, and then publishes them. Also publishes the fixed addresses outside of these ranges.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -55,7 +55,7 @@ impl AppliedRanges {
             .map_err(|error| error.context("could not publish the address ranges of this node"));
         let last_error = last_error.or(published.err());
         let reason = last_error.as_ref().map(Error::message_with_causes);
-        node.view().addresses.set_last_error(reason);
+        node.view().addresses.last_error = reason;
         report.other_errors.extend(last_error);
     }
 
@@ -98,9 +98,7 @@ impl AppliedRanges {
         node.view().allocator().update_fixed_addresses();
         let desired = node.view().allocator().addresses_outside_of_ranges();
         let published = &mut self.fixed_addresses;
-        let mut blocks: Vec<AppNet> = desired.keys().chain(published.keys()).copied().collect();
-        blocks.sort();
-        blocks.dedup();
+        let blocks: BTreeSet<AppNet> = desired.keys().chain(published.keys()).copied().collect();
         for block in blocks {
             let set = desired.get(&block);
             if set.is_some() && published.get(&block).and_then(Option::as_ref) == set {

@@ -46,7 +46,7 @@ pub(crate) struct Reconciler {
     /// Whether the runtime has listed the containers once.
     pub(super) containers_synced: watch::Sender<bool>,
     /// The names of networks that have changed.
-    pub(super) network_changes: broadcast::Sender<String>,
+    pub(crate) network_changes: broadcast::Sender<String>,
 }
 
 impl Reconciler {
@@ -122,7 +122,7 @@ impl Reconciler {
     pub(crate) async fn remove_if_failed(&self, name: &ContainerName) -> Result<()> {
         // The lock keeps a concurrent reconciliation from removing the next container of this name.
         let _applied = self.applied.lock().await;
-        if self.node.view().creations.failed().contains(name) {
+        if self.node.view().creations.failed.contains(name) {
             remove_failed_container(&self.node, name).await?;
         }
         Ok(())
@@ -151,11 +151,6 @@ impl Reconciler {
     /// Watches the nodes and subnets whose containers this host does not route.
     pub(crate) fn foreign_subnets(&self) -> watch::Receiver<BTreeSet<(NodeAddr, AppNet)>> {
         self.peers.foreign_subnets.subscribe()
-    }
-
-    /// Subscribes to the names of networks that are created or removed.
-    pub(crate) fn network_changes(&self) -> broadcast::Receiver<String> {
-        self.network_changes.subscribe()
     }
 
     /// Restores the DNS servers of all containers before the overlay stops.

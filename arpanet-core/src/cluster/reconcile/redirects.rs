@@ -1,17 +1,15 @@
 //! Applies the redirects from former addresses to the overlay.
 
 use std::collections::BTreeMap;
-use std::mem::take;
-use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::applied::AppliedContainers;
 use super::report::ReconcileReport;
+use crate::NodeAddr;
 use crate::cluster::node::{NodeContext, NodeView};
 use crate::cluster::traffic::Redirects;
-use crate::{AppAddr, NodeAddr};
 
 /// Time for which a starting node waits for the records of all members. The redirects of the previous process stay meanwhile.
 const START_TIME: Duration = Duration::from_secs(5);
@@ -20,8 +18,7 @@ const START_TIME: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct AppliedRedirects {
     redirects: Redirects,
-    /// The redirects that all attached containers have. `None` after a change of the attachments.
-    installed: Option<BTreeMap<Ipv4Addr, AppAddr>>,
+    /// Whether the overlay has got these redirects.
     pub(super) is_current: bool,
 }
 
@@ -35,11 +32,7 @@ impl AppliedRedirects {
         if !node.overlay.capabilities().redirects {
             return;
         }
-        if take(&mut containers.have_attachments_changed) {
-            self.installed = None;
-        }
-        let was_empty = self.redirects.is_empty();
-        {
+        let previous = {
             let view = &mut *node.view();
             let are_known = view.containers.are_known();
             if !self.is_current
@@ -53,19 +46,20 @@ impl AppliedRedirects {
             if !view.claims.take_redirect_change() && self.is_current {
                 return;
             }
+            let previous = self.redirects.targets();
             self.redirects.update(&view.claims, &view.networks);
-        }
-        if self.is_current && was_empty && self.redirects.is_empty() {
-            return;
-        }
+            previous
+        };
         let targets = self.redirects.targets();
-        if self.is_current && self.installed.as_ref() == Some(&targets) {
+        // A container that was attached after the last call lacks the redirects.
+        let may_be_missing = containers.have_attachments_changed && !targets.is_empty();
+        if self.is_current && targets == previous && !may_be_missing {
             return;
         }
+        containers.have_attachments_changed = false;
         self.is_current = false;
         let result = node.overlay.set_redirects(&targets).await;
         self.is_current = result.is_ok();
-        self.installed = Some(targets);
         report.add_result(result);
     }
 }

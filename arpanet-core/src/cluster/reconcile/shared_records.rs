@@ -41,6 +41,14 @@ pub(super) struct PublishedRecords {
 }
 
 impl Reconciler {
+    fn require_records(&self) -> Result<()> {
+        let discovery = &self.node.discovery;
+        match discovery.capabilities().records {
+            true => Ok(()),
+            false => Err(Error::unsupported(discovery.name(), "publish records")),
+        }
+    }
+
     /// Applies the changes of shared records to the view, and reports the networks that have changed.
     fn merge_shared_records(&self, view: &mut NodeView) {
         for name in view.update_shared_records() {
@@ -63,12 +71,7 @@ impl Reconciler {
     ///
     /// A failure of discovery is no error: the reconciler publishes the records later.
     pub(crate) async fn commit_shared_records(&self) -> Result<()> {
-        if !self.node.discovery.capabilities().records {
-            return Err(Error::unsupported(
-                self.node.discovery.name(),
-                "publish records",
-            ));
-        }
+        self.require_records()?;
         {
             let mut view = self.node.view();
             self.merge_shared_records(&mut view);
@@ -92,12 +95,7 @@ impl Reconciler {
     ///
     /// A failure of discovery is no error: the reconciler publishes the record later.
     pub(crate) async fn commit_shared_record(&self, key: &str) -> Result<()> {
-        if !self.node.discovery.capabilities().records {
-            return Err(Error::unsupported(
-                self.node.discovery.name(),
-                "publish records",
-            ));
-        }
+        self.require_records()?;
         // `flush` retries a failed write, and returns its error.
         let _ = self.store_shared_records();
         self.node.membership.flush().await?;

@@ -141,35 +141,21 @@ impl Writes {
         }
     }
 
-    pub(crate) async fn send(self, discovery: &dyn Discovery) -> Outcomes {
+    /// Sends the writes, and records their results. Returns whether all have succeeded.
+    pub(super) async fn send(
+        self,
+        node: &NodeContext,
+        applied: &mut AppliedContainers,
+        report: &mut ReconcileReport,
+    ) -> bool {
+        let discovery = &*node.discovery;
         let sends = self.0.into_iter().map(|(write, subject)| async move {
             let result = write.send(discovery).await;
             (result.map(|()| write), subject)
         });
-        Outcomes(send_together(sends.collect()).await)
-    }
-}
-
-/// Writes in two steps, so that other nodes get what is added before they lose what it replaces.
-#[derive(Debug, Default)]
-pub(super) struct Replacement {
-    pub(super) additions: Writes,
-    pub(super) removals: Writes,
-}
-
-#[derive(Debug)]
-#[must_use]
-pub(crate) struct Outcomes(Vec<(Result<Write>, Subject)>);
-
-impl Outcomes {
-    /// Returns whether all writes have succeeded.
-    pub(crate) fn record(
-        self,
-        applied: &mut AppliedContainers,
-        report: &mut ReconcileReport,
-    ) -> bool {
-        let have_succeeded = self.0.iter().all(|(result, _)| result.is_ok());
-        for (result, subject) in self.0 {
+        let outcomes = send_together(sends.collect()).await;
+        let have_succeeded = outcomes.iter().all(|(result, _)| result.is_ok());
+        for (result, subject) in outcomes {
             match result {
                 Ok(Write::Publish(key, value)) => {
                     drop(applied.records_like(&key).insert(key, Some(value)))
@@ -184,4 +170,11 @@ impl Outcomes {
         }
         have_succeeded
     }
+}
+
+/// Writes in two steps, so that other nodes get what is added before they lose what it replaces.
+#[derive(Debug, Default)]
+pub(super) struct Replacement {
+    pub(super) additions: Writes,
+    pub(super) removals: Writes,
 }

@@ -9,7 +9,7 @@ use crate::cluster::containers::effective_addresses;
 use crate::cluster::records::record;
 use crate::discovery::{Health, Instance};
 use crate::health::ContainerHealth;
-use crate::overlay::{AttachAddr, NetNamespace};
+use crate::overlay::{AttachAddr, Attachment, NetNamespace};
 use crate::runtime::{Container, ContainerState, EngineHealth};
 use crate::{AppAddr, Claim, ContainerName, ExactName, HostName, InstanceId, NodeAddr};
 
@@ -31,6 +31,12 @@ impl DesiredContainer {
         let claimed = self.claims.values();
         let claimed = claimed.map(|claim| AttachAddr::Application(claim.addr));
         claimed.chain(self.plugin.map(AttachAddr::Plugin))
+    }
+
+    /// Iterates over the attachments of these addresses.
+    pub(crate) fn attachments(&self) -> impl Iterator<Item = Attachment> {
+        self.attach_addrs()
+            .map(|addr| Attachment::new(self.name.clone(), self.namespace.clone(), addr))
     }
 
     /// Adds the instances at an address: one for the service, and up to two for the names of the container.

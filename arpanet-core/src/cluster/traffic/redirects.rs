@@ -18,10 +18,6 @@ const LINGER_TIME: Duration = Duration::from_secs(30);
 pub(crate) struct Redirects(BTreeMap<Ipv4Addr, (Claim, Option<Instant>)>);
 
 impl Redirects {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Returns the target of each former address.
     pub(crate) fn targets(&self) -> BTreeMap<Ipv4Addr, AppAddr> {
         self.0

@@ -39,7 +39,7 @@ async fn a_redirect_outlasts_its_claim_for_half_a_minute() {
     assert_eq!(redirects.targets(), expected);
     tokio::time::advance(Duration::from_secs(30)).await;
     redirects.update(&claims, &Networks::default());
-    assert!(redirects.is_empty());
+    assert!(redirects.targets().is_empty());
 }
 
 #[test]
@@ -53,6 +53,6 @@ fn only_the_predecessor_of_the_target_can_keep_a_redirected_address() {
         publish(&mut claims, "web", "10.1.0.6/16", Some("10.1.0.5"));
         publish(&mut claims, holder, "10.1.0.5/16", None);
         redirects.update(&claims, &Networks::default());
-        assert_eq!(!redirects.is_empty(), is_redirected, "{holder}");
+        assert_eq!(!redirects.targets().is_empty(), is_redirected, "{holder}");
     }
 }

@@ -1,6 +1,5 @@
 //! The state of services, and the progress and the results of the calls for them. None of these has a variable or a file of a spec.
 
-use std::fmt;
 use std::time::SystemTime;
 
 use derive_more::{Constructor, Display};
@@ -139,8 +138,9 @@ pub enum ChangeKind {
 }
 
 /// The progress of an `apply`. A comparison ignores the time.
-#[derive(Debug, Clone, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Eq, Display, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[display("{subject} on {node}: {stage}")]
 #[non_exhaustive]
 pub struct ApplyEvent {
     /// The step.
@@ -184,12 +184,6 @@ impl ApplyEvent {
 impl PartialEq for ApplyEvent {
     fn eq(&self, other: &Self) -> bool {
         (self.stage, &self.subject, self.node) == (other.stage, &other.subject, other.node)
-    }
-}
-
-impl fmt::Display for ApplyEvent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} on {}: {}", self.subject, self.node, self.stage)
     }
 }
 

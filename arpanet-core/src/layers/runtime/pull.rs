@@ -1,7 +1,6 @@
 //! Pulls of images, with their progress.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::pin::Pin;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -43,12 +42,6 @@ pub enum PullPolicy {
     Never,
 }
 
-impl PullPolicy {
-    pub(super) fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
 impl FromStr for PullPolicy {
     type Err = Error;
 
@@ -67,12 +60,13 @@ impl FromStr for PullPolicy {
 /// Credentials for a registry. `Debug` output shows only their type.
 ///
 /// The serialized form contains the secrets, for passing them to another process.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum RegistryCredentials {
     /// A user name with a password or token.
+    #[debug("Password(secret)")]
     Password {
         /// The user name.
         username: String,
@@ -80,8 +74,10 @@ pub enum RegistryCredentials {
         password: String,
     },
     /// A long-lived token that is exchanged for a short-lived one at each pull.
+    #[debug("IdentityToken(secret)")]
     IdentityToken(String),
     /// A token that is sent to the registry unchanged.
+    #[debug("RegistryToken(secret)")]
     RegistryToken(String),
 }
 
@@ -105,16 +101,6 @@ impl RegistryCredentials {
             Self::RegistryToken(token) => json!({"registrytoken": token}),
         };
         BASE64_URL_SAFE.encode(json.to_string())
-    }
-}
-
-impl fmt::Debug for RegistryCredentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Password { .. } => "Password(secret)",
-            Self::IdentityToken(_) => "IdentityToken(secret)",
-            Self::RegistryToken(_) => "RegistryToken(secret)",
-        })
     }
 }
 

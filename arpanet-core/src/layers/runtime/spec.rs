@@ -148,7 +148,7 @@ pub struct ContainerSpec {
     pub image: Option<String>,
     /// When to pull the image before creating the container. To use credentials or to show progress, call
     /// [`Runtime::pull`](super::Runtime::pull) first.
-    #[serde(skip_serializing_if = "PullPolicy::is_default")]
+    #[serde(skip_serializing_if = "crate::network::is_default")]
     pub pull: PullPolicy,
     /// The program that gets the command as its arguments, in place of the image's entrypoint and command. An empty list means none.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -90,7 +90,7 @@ proptest! {
                     }
                 }
                 TestStep::Request if node_index != from => {
-                    nodes[node_index].ranges.request(owner(from as u16 + 1), net, 1 + third as u32);
+                    nodes[node_index].ranges.request(owner(from as u16 + 1), net, 1 + third as u32, None);
                 }
                 TestStep::Request => {}
                 TestStep::ReceiveGrants => nodes[node_index].grants[from] = nodes[from].ranges.grants.clone(),
@@ -112,7 +112,7 @@ fn transfer(nodes: &mut [OwnedRanges], from: u16, to: u16, net: AppNet, count: u
     let (owner_a, owner_b) = (owner(from), owner(to));
     let in_use = BTreeSet::new();
     let [from, to] = [from, to].map(|index| usize::from(index) - 1);
-    nodes[to].request(owner_a, net, count);
+    nodes[to].request(owner_a, net, count, None);
     let request = nodes[to].requests.open[&owner_a.node].clone();
     let run = nodes[from].addresses_to_grant(owner_a, net, count, &in_use);
     nodes[from].answer_request(owner_a, owner_b, &request, run);
@@ -167,7 +167,7 @@ fn ignores_grants_to_an_earlier_generation() {
     let net = net("10.1.0.0/24");
     let mut founder = OwnedRanges::default();
     let mut next = OwnedRanges::default();
-    next.request(owner(1), net, 1);
+    next.request(owner(1), net, 1, None);
     let request = next.requests.open[&owner(1).node].clone();
     let run = founder.addresses_to_grant(owner(1), net, 1, &BTreeSet::new());
     founder.answer_request(owner(1), owner(2), &request, run);

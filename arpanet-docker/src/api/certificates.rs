@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use arpanet_core::admission::ClusterKey;
 use arpanet_core::roster::ClusterId;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
-use arpanet_util::http::tls_provider;
+use arpanet_util::http::{tls_builder, tls_provider};
 use rcgen::{Certificate, ExtendedKeyUsagePurpose, KeyPair, PKCS_ECDSA_P256_SHA256};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -155,9 +155,7 @@ impl ApiCertificates {
     /// [`Internal`](ErrorKind::Internal) if signing fails.
     pub fn client_tls(&self, expires: SystemTime) -> Result<ClientTls> {
         let (chain, key) = self.new_identity(ExtendedKeyUsagePurpose::ClientAuth, expires)?;
-        let config = ClientConfig::builder_with_provider(tls_provider())
-            .with_safe_default_protocol_versions()
-            .map_err(certificate_error)?
+        let config = tls_builder()
             .with_root_certificates(self.roots()?)
             .with_client_auth_cert(chain, key)
             .map_err(certificate_error)?;

@@ -4,6 +4,12 @@
 //! `policy.rs`, and adds DNS settings to new containers (`container_create.rs`).
 //!
 //! Responses are forwarded unread, as is everything after a protocol upgrade.
+//!
+//! The proxy uses `httparse` and not `hyper`, because `hyper` rejects targets that the engine accepts, and has no option for them:
+//! - a query with unescaped quotes, which `curl -g` sends for `/containers/json?filters={"status":["exited"]}`;
+//! - a target of 64 KiB or more, which long arguments of `docker build` produce.
+//!
+//! The chunk decoder of `hyper` is private, so `chunked.rs` has its own.
 
 mod certificate_authority;
 mod certificates;

@@ -108,7 +108,7 @@ impl<'a, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> RequestForwarder<'a, R, W>
     /// Forwards all further data unchanged.
     async fn forward_raw_stream(mut self) -> Result<(), ClosedSide> {
         loop {
-            self.write_buffer().await?;
+            self.write_first(self.buffer.len()).await?;
             if !self.fill().await? {
                 return self.engine.shutdown().await.map_err(|_| ClosedSide::Engine);
             }
@@ -295,10 +295,6 @@ impl<'a, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> RequestForwarder<'a, R, W>
         self.buffer.reserve(BUFFER_BYTES);
         let read = self.client.read_buf(&mut self.buffer).await;
         read.map(|count| count > 0).map_err(ClosedSide::Client)
-    }
-
-    async fn write_buffer(&mut self) -> Result<(), ClosedSide> {
-        self.write_first(self.buffer.len()).await
     }
 
     async fn write_first(&mut self, count: usize) -> Result<(), ClosedSide> {

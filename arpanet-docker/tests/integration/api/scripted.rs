@@ -139,6 +139,17 @@ async fn forwards_pipelined_requests_on_one_connection() {
 }
 
 #[tokio::test]
+async fn forwards_targets_with_quotes_and_long_targets() {
+    let fixture = ScriptedEngineFixture::new();
+    let with_quotes = r#"GET /containers/json?filters={"status":["exited"]}"#;
+    let long = format!("POST /build?buildargs={}", "x".repeat(64 << 10));
+    for line in [with_quotes, &long] {
+        let request = format!("{line} HTTP/1.1\r\nHost: docker\r\n\r\n");
+        let (_client, _engine) = fixture.connect(&request).await;
+    }
+}
+
+#[tokio::test]
 async fn adds_dns_to_chunked_and_delayed_bodies() {
     let fixture = ScriptedEngineFixture::new();
     let body = r#"{"Image":"a","HostConfig":{"Dns":["172.17.0.1"]}}"#;

@@ -36,7 +36,7 @@ impl Ipv6Clients {
     ///
     /// # Errors
     /// If the kernel refuses the table, as before Linux 5.12.
-    pub(super) fn apply(
+    pub(super) async fn apply(
         &mut self,
         host: &Namespace,
         ports: BTreeSet<PublicPort>,
@@ -45,7 +45,11 @@ impl Ipv6Clients {
         if self.ports == ports && (!ports.is_empty() || self.relays.is_empty()) {
             return Ok(());
         }
-        self.relays.retain(|port, _| ports.contains(port));
+        // The table must still exist when a socket closes, or its clients would never learn of that.
+        let surplus = self.relays.extract_if(.., |port, _| !ports.contains(port));
+        for (_, (_, mut task)) in Vec::from_iter(surplus) {
+            task.shutdown().await;
+        }
         let missing = Vec::from_iter(
             ports
                 .iter()
@@ -63,8 +67,10 @@ impl Ipv6Clients {
             }
         }
         // A table has only one owner, so the earlier one must end first.
-        (self.ports, self.table) = (BTreeSet::new(), None);
-        if !self.relays.is_empty() {
+        let had_table = self.table.take().is_some();
+        self.ports.clear();
+        // Connections end a moment after their relay. Without any chain for NAT, the kernel would not translate their last packets.
+        if had_table || !self.relays.is_empty() {
             self.table = Some(self.redirects().install_owned(host)?);
         }
         self.ports = ports;

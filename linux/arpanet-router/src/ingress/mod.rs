@@ -253,6 +253,7 @@ impl Router {
         let reserved = ingress.reservations.apply(&host, &config, &plan).await?;
         if !is_needed {
             ingress.host = HostIngress::default();
+            ingress.ipv6_clients = Ipv6Clients::default();
             self.table_updates.run(move || host::remove(&host)).await?;
             return self.set_ingress_rule(false).await;
         }
@@ -273,7 +274,7 @@ impl Router {
             &ingress.reservations.clients,
         );
         // IPv4 must keep working on an earlier kernel. The next refresh tries again.
-        if let Err(error) = ingress.ipv6_clients.apply(&host, ports, clients) {
+        if let Err(error) = ingress.ipv6_clients.apply(&host, ports, clients).await {
             tracing::debug!(%error, "could not open the ports of ingress for IPv6 clients");
         }
         Ok(())

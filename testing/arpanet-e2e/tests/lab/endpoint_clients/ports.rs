@@ -8,7 +8,7 @@ use arpanet_lab::IpFamily;
 
 use super::project::{Compose, Project};
 use super::wait_for_all_engines;
-use crate::ingress::server::{Flow, Server, connect, echo, greeting};
+use crate::ingress::server::{Flow, Server, connect, echo, greeting, read_greeting};
 use crate::test_lab::{assert_contains, block_on};
 use crate::waiting::{check_for, wait_for_eq, wait_for_text};
 
@@ -178,10 +178,13 @@ fn each_node_accepts_ipv6_clients_of_ingress_and_leaves_the_port_free() {
             .unwrap()
             .unwrap(),
     );
+    wait_for_eq("web-1 169.254.1.2", || greeting(&client, address));
+    let (open, _) = connect(&client, address).unwrap();
     lab.arpanet2(
         "node1",
         "label node2 arpanet.ingress=192.168.8.121,127.0.0.1",
     );
+    assert_eq!(read_greeting(&open).unwrap(), "", "the connection must end");
     wait_for_eq(REFUSED, || greeting(&client, address));
 }
 

@@ -295,10 +295,13 @@ impl Trial<'_> {
     async fn accept_connections(&self) {
         let ports = expected_ports(&self.settings, &self.earlier_ports);
         let are_optional = self.is_compared && ports.is_disjoint(&self.earlier_ports);
-        let started = Instant::now();
+        let (started, mut had_sockets) = (Instant::now(), false);
         loop {
             let sockets = Sockets::of(self.site, &self.container).await;
+            had_sockets |= sockets.is_some();
             let obstacle = match sockets.map(|sockets| sockets.listening) {
+                // A busy engine reports the exit later.
+                None if had_sockets => Some("its process has ended".to_owned()),
                 // A container can publish a port that it never uses, such as that of a debugger.
                 Some(listening)
                     if are_optional

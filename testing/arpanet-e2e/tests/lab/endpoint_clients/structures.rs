@@ -190,11 +190,23 @@ fn a_busy_keep_alive_connection_reaches_the_new_version_before_the_grace_period_
     assert_eq!(project.run("node1", "tail -n 1 load-0.log"), "version 2");
 }
 
+/// Makes the engine report the first exit of the new worker 2 s late, as a busy one does. It suspends the worker's parent, which is the shim.
+const DELAY_EXIT: &str = r#"
+show() { docker inspect -f "$1" shop-worker-1; }
+until show '{{.Args}} {{.State.Status}}' | grep 'sleep.* running'; do sleep 0.2; done
+worker=$(show '{{.State.Pid}}')
+shim=$(sed -n 's/^PPid:\s*//p' "/proc/$worker/status")
+kill -STOP "$shim"
+while test -e "/proc/$worker/net/tcp"; do sleep 0.1; done
+sleep 2
+kill -CONT "$shim"
+"#;
+
 #[arpanet_live::needs(docker, current-docker, clients)]
 #[test]
 fn a_worker_that_crashes_before_it_listens_is_rolled_back() {
     let project = Project::new(Compose::V2);
-    let worker = "image: arpanet2-lab, init: true, restart: always, command: [sh, -c, '$FIRST && exec httpd -f -p 9000']";
+    let worker = "image: arpanet2-lab, init: true, restart: always, labels: {arpanet.node: node1}, command: [sh, -c, '$FIRST && exec httpd -f -p 9000']";
     std::fs::write(
         project.path("compose.yaml"),
         format!("name: shop\nservices: {{worker: {{{worker}}}}}"),
@@ -207,6 +219,8 @@ fn a_worker_that_crashes_before_it_listens_is_rolled_back() {
             .is_success()
     };
     wait_for_eq(true, listens);
+    std::fs::write(project.path("delay-exit"), DELAY_EXIT).unwrap();
+    project.run("node1", "setsid sh delay-exit >/dev/null 2>&1 </dev/null &");
     let output = project.try_run("node2", "FIRST='sleep 5; false' docker compose up -d");
     assert_contains(
         &output.err,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
-use arpanet_core::addr::ROUTER_ADDRESS;
+
 use arpanet_core::discovery::MemberState;
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout};
@@ -128,10 +128,7 @@ pub(super) async fn wait_for_last_request(
     while let Some(sockets) = Sockets::of(site, container).await
         && let Some(process) = container.process().filter(|_| sockets.connections > 0)
     {
-        let mut all = traffic::of_process(process).await.unwrap_or_default();
-        all.retain(|own| {
-            sockets.listening.contains(&own.port) && *own.remote.ip() != ROUTER_ADDRESS
-        });
+        let all = sockets.traffic_of_clients(process).await;
         conversations.update(&all);
         // The others are opening or closing. A program without a handler would cut its requests, so its clients get all the time.
         if all.len() >= sockets.connections

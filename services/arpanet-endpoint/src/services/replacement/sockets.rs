@@ -7,6 +7,7 @@ use arpanet_core::addr::ROUTER_ADDRESS;
 
 use crate::docker::{Container, ContainerId, ContainerIdBuf};
 use crate::error::Result;
+use crate::transport::traffic::{self, Traffic};
 use crate::transport::{Site, peer_requests};
 
 const LISTEN: &str = "0A";
@@ -33,6 +34,13 @@ impl Sockets {
     pub(super) async fn of(site: &Site, container: &Container) -> Option<Self> {
         let table = site.host.tcp_sockets(container.process()?).await?;
         Some(Self::parse(&table))
+    }
+
+    /// Returns the established connections of clients. `process` is the container's.
+    pub(super) async fn traffic_of_clients(&self, process: u32) -> Vec<Traffic> {
+        let mut all = traffic::of_process(process).await.unwrap_or_default();
+        all.retain(|own| self.listening.contains(&own.port) && *own.remote.ip() != ROUTER_ADDRESS);
+        all
     }
 
     fn parse(table: &str) -> Self {

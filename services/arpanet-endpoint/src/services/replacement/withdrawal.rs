@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use arpanet_core::application::ServingState;
 use tokio::sync::{Mutex, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::conversations::Conversations;
 use super::readiness::{self, Verify};
@@ -26,6 +26,9 @@ use crate::transport::{Change, ClusterLock, LocalLock, Parameters, Site, Verb, p
 const LOOKUP_TIME: Duration = Duration::from_millis(1_500);
 /// The same for a proxy that follows the events. Traefik inspects all containers for each one, and changes its routes at most every 2 s.
 const PROXY_TIME: Duration = Duration::from_secs(5);
+/// A busy proxy needs longer. It has noticed the withdrawal when it has sent no request for this time.
+const PROXY_SILENCE: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 peer_requests! {
     /// Stops or restarts a container of the receiver after its last request.
@@ -186,17 +189,31 @@ impl<'a> Withdrawal<'a> {
             .await?;
         wait_for_handover(site, container.name()).await;
         if self.has_peers {
-            sleep(
-                container
-                    .routing_version()
-                    .map_or(LOOKUP_TIME, |_| PROXY_TIME),
-            )
-            .await;
+            match container.routing_version() {
+                Some(_) => self.wait_for_proxy().await,
+                None => sleep(LOOKUP_TIME).await,
+            }
             wait_for_last_request(site, container, Conversations::are_endless).await;
         } else {
             wait_for_last_request(site, container, Conversations::are_between_requests).await;
         }
         Ok(())
+    }
+
+    /// Waits for [`PROXY_TIME`], and then for as long as requests arrive.
+    async fn wait_for_proxy(&self) {
+        let mut end = Instant::now() + PROXY_TIME;
+        while Instant::now() < end
+            && let Some(sockets) = Sockets::of(self.site, self.container).await
+            && let Some(process) = self.container.process()
+        {
+            for connection in sockets.traffic_of_clients(process).await {
+                let remaining = PROXY_SILENCE.saturating_sub(connection.since_received);
+                end = end.max(Instant::now() + remaining);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        sleep_until(end).await;
     }
 
     async fn end_drain(&self, withdrawal: Option<Arc<Mutex<()>>>) {

@@ -1,4 +1,7 @@
 //! Structured data from the random input of a fuzzer. The fuzz targets of all crates use it.
+//!
+//! The crate `arbitrary` does not fit. It reads lengths from the end of an input, so a file in `fuzz/seeds` would no longer be a plain
+//! sequence of steps. Each released method below would also remain, as a wrapper of the same length.
 
 /// Converts the random input of a fuzzer to structured data. Any input is valid, and similar inputs yield similar data.
 #[derive(Debug, Clone)]

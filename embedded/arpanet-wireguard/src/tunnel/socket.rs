@@ -1,4 +1,7 @@
 //! The tunnel's UDP socket, with segmentation offload (GSO) for sending and GRO for receiving.
+//!
+//! The crate `quinn-udp` does not fit. It makes the socket non-blocking, while a full buffer must slow our sender down. It also gives up
+//! GSO for all peers and for ever after one rejected batch, and ignores the error of a path whose MTU is too small for a batch.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};

@@ -4,6 +4,7 @@ use argon2::{Algorithm, Argon2, Params};
 use arpanet_core::admission::{Password, PasswordVerifier, Secret};
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::{Error, ErrorKind, Result};
+use rayon::ThreadPoolBuilder;
 use serde::{Deserialize, Serialize};
 use unicode_normalization::UnicodeNormalization;
 use zeroize::Zeroizing;
@@ -71,12 +72,12 @@ impl KdfParams {
 }
 
 impl Default for KdfParams {
-    /// 32 MiB, 3 passes and 1 lane, which take 50 to 100 ms on a common machine.
+    /// 32 MiB, 3 passes and 2 lanes. Each lane has its own thread, so two cores need half the time for the same work.
     fn default() -> Self {
         Self {
             memory_kib: 32 * 1024,
             passes: 3,
-            lanes: 1,
+            lanes: 2,
         }
     }
 }
@@ -110,8 +111,17 @@ impl PasswordHash {
             Params::new(kdf.memory_kib, kdf.passes, kdf.lanes, Some(32)).map_err(hash_error)?;
         let argon2 = Argon2::new(Algorithm::Argon2id, argon2::Version::V0x13, params);
         let mut hash = Zeroizing::new([0; 32]);
-        argon2
-            .hash_password_into(password.expose().as_bytes(), &salt, hash.as_mut())
+        // The global pool would keep a thread for each core until the process ends.
+        let threads = ThreadPoolBuilder::new()
+            .num_threads(kdf.lanes as usize)
+            .build()
+            .map_err(|source| {
+                Error::new(ErrorKind::Internal, "could not start threads").with_source(source)
+            })?;
+        threads
+            .install(|| {
+                argon2.hash_password_into(password.expose().as_bytes(), &salt, hash.as_mut())
+            })
             .map_err(hash_error)?;
         Ok(Self {
             kdf,
@@ -218,6 +228,19 @@ mod tests {
         ];
         assert!(different.iter().all(|other| other.hash != hash.hash));
         assert!(format!("{hash:?}").contains("(secret)"));
+    }
+
+    #[test]
+    fn equals_the_hash_of_earlier_releases() {
+        let password = Password::new("Apples").unwrap();
+        for (lanes, start) in [
+            (1, [126, 219, 243, 77, 115, 237, 213, 135]),
+            (2, [8, 65, 123, 159, 217, 8, 145, 198]),
+        ] {
+            let params = KdfParams::new(8 * 1024, 1, lanes).unwrap();
+            let hash = PasswordHash::with_salt(&password, params, [1; 16]).unwrap();
+            assert_eq!(hash.hash.expose()[..8], start);
+        }
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! Settings of the connection to Consul.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use arpanet_core::Result;
+use derive_setters::Setters;
 use secrecy::{ExposeSecret, SecretString};
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -29,7 +29,8 @@ pub enum Consistency {
 }
 
 /// An ACL token. It is hidden in `Debug` output, and erased when dropped.
-#[derive(Clone, Deserialize)]
+#[derive(derive_more::Debug, Clone, Deserialize)]
+#[debug("AclToken(secret)")]
 #[serde(transparent)]
 pub struct AclToken(SecretString);
 
@@ -44,12 +45,6 @@ impl AclToken {
     #[must_use]
     pub fn expose(&self) -> &str {
         self.0.expose_secret()
-    }
-}
-
-impl fmt::Debug for AclToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("AclToken(secret)")
     }
 }
 
@@ -69,7 +64,8 @@ impl Serialize for AclToken {
 }
 
 /// TLS settings for `https` addresses. Files are in PEM format.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, Setters)]
+#[setters(generate = false, strip_option)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct TlsConfig {
@@ -80,6 +76,7 @@ pub struct TlsConfig {
     /// Private key of the certificate.
     pub key: Option<PathBuf>,
     /// DNS name in Consul's certificate if it differs from the address, for example `server.dc1.consul`.
+    #[setters(generate, into)]
     pub server_name: Option<String>,
 }
 
@@ -98,27 +95,25 @@ impl TlsConfig {
         self.key = Some(key.as_ref().to_owned());
         self
     }
-
-    /// Sets the expected name in Consul's certificate.
-    #[must_use]
-    pub fn server_name(mut self, name: impl Into<String>) -> Self {
-        self.server_name = Some(name.into());
-        self
-    }
 }
 
 /// Connection to a Consul agent. Durations are in milliseconds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[setters(generate = false, strip_option)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ConsulConfig {
     /// Address of this node's agent: `http://IP:PORT`, `https://IP:PORT` or `unix:/PATH`.
+    #[setters(generate, into)]
     pub address: String,
     /// Expected datacenter of the agent. `None` accepts any.
+    #[setters(generate, into)]
     pub datacenter: Option<String>,
     /// ACL token. `None` uses Consul's anonymous token.
+    #[setters(generate)]
     pub token: Option<AclToken>,
     /// TLS settings for `https` addresses.
+    #[setters(generate)]
     pub tls: TlsConfig,
     /// Consistency of lookups, services, members and watches. While there is no leader, reads with `default` fall back
     /// to `stale`, and reads with `consistent` fail.
@@ -176,34 +171,6 @@ impl Default for ConsulConfig {
 }
 
 impl ConsulConfig {
-    /// Sets the agent's address.
-    #[must_use]
-    pub fn address(mut self, address: impl Into<String>) -> Self {
-        self.address = address.into();
-        self
-    }
-
-    /// Sets the ACL token.
-    #[must_use]
-    pub fn token(mut self, token: AclToken) -> Self {
-        self.token = Some(token);
-        self
-    }
-
-    /// Sets the TLS settings.
-    #[must_use]
-    pub fn tls(mut self, tls: TlsConfig) -> Self {
-        self.tls = tls;
-        self
-    }
-
-    /// Sets the expected datacenter.
-    #[must_use]
-    pub fn datacenter(mut self, datacenter: impl Into<String>) -> Self {
-        self.datacenter = Some(datacenter.into());
-        self
-    }
-
     /// Sets the consistency of catalog reads.
     #[must_use]
     pub const fn consistency(mut self, consistency: Consistency) -> Self {

@@ -1,6 +1,6 @@
 //! [`Discovery`] through the node's Consul agent.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arpanet_core::admission::Membership;
@@ -12,6 +12,7 @@ use arpanet_core::task::spawn_boxed;
 use arpanet_core::watch::Watch;
 use arpanet_core::{ErrorKind, InstanceId, NodeAddr, Result, ServiceName};
 use arpanet_macros::async_impl;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -89,15 +90,11 @@ impl ConsulDiscovery {
             registry: Arc::new(registry),
             watches: Mutex::default(),
         };
-        Arc::clone(self.running_slot().insert(Arc::new(running)))
-    }
-
-    fn running_slot(&self) -> MutexGuard<'_, Option<Arc<RunningDiscovery>>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        Arc::clone(self.running.lock().insert(Arc::new(running)))
     }
 
     fn running(&self, operation: &'static str) -> Result<Arc<RunningDiscovery>> {
-        self.running_slot().clone().ok_or_else(|| {
+        self.running.lock().clone().ok_or_else(|| {
             let message = "discovery is not running on this node";
             consul_error(ErrorKind::Unavailable, message).operation(operation)
         })
@@ -159,7 +156,7 @@ impl Drop for RunningDiscovery {
 
 impl RunningDiscovery {
     fn watches(&self) -> MutexGuard<'_, Vec<Weak<InstanceWatch>>> {
-        let mut watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watches = self.watches.lock();
         watches.retain(|watch| watch.strong_count() > 0);
         watches
     }
@@ -282,7 +279,7 @@ impl Discovery for ConsulDiscovery {
     async fn start(&self, membership: &Membership) -> Result<()> {
         const OPERATION: &str = "start discovery";
         let _lock = self.start_lock.lock().await;
-        let previous = self.running_slot().clone();
+        let previous = self.running.lock().clone();
         if let Some(running) = previous {
             let is_same = running.membership.local_node == membership.local_node
                 && running.membership.public_key == membership.public_key
@@ -290,7 +287,7 @@ impl Discovery for ConsulDiscovery {
             if is_same {
                 return Ok(());
             }
-            self.running_slot().take();
+            self.running.lock().take();
         }
         let registry = match start_registry(&self.client, &self.config, membership).await {
             Ok(registry) => registry,
@@ -365,7 +362,7 @@ impl Discovery for ConsulDiscovery {
     }
 
     async fn leave(&self, limit: Duration) -> Result<()> {
-        let running = self.running_slot().take();
+        let running = self.running.lock().take();
         let Some(running) = running else {
             return Ok(());
         };
@@ -374,7 +371,7 @@ impl Discovery for ConsulDiscovery {
     }
 
     async fn stop(&self) -> Result<()> {
-        if let Some(running) = self.running_slot().take() {
+        if let Some(running) = self.running.lock().take() {
             running.catalog.cancel.cancel();
         }
         Ok(())

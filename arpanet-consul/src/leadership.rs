@@ -2,10 +2,11 @@
 //!
 //! Watches need this in addition to their queries: a blocking query at an isolated leader continues until its timeout.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::task::spawn_boxed;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::client::ConsulClient;
@@ -29,7 +30,7 @@ impl LeaderMonitor {
 
     /// Returns whether there is a leader, and its changes. The value is true until the first check.
     pub(crate) fn subscribe(&self) -> watch::Receiver<bool> {
-        let mut sender = self.sender.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sender = self.sender.lock();
         let start_polling = || {
             spawn_boxed(self.clone().poll());
             watch::Sender::new(true)
@@ -43,7 +44,7 @@ impl LeaderMonitor {
         loop {
             interval.tick().await;
             let has_leader = self.client.has_leader().await.unwrap_or(false);
-            let mut sender = self.sender.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut sender = self.sender.lock();
             sender.take_if(|sender| sender.is_closed());
             let Some(sender) = &*sender else { return };
             sender.send_if_modified(|old| std::mem::replace(old, has_leader) != has_leader);

@@ -4,12 +4,12 @@
 //! catalog shows them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arpanet_core::admission::NodeInfo;
 use arpanet_core::discovery::{Instance, MemberState};
 use arpanet_core::{Error, ErrorKind, InstanceId, Result};
+use parking_lot::Mutex;
 use scopeguard::ScopeGuard;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -79,18 +79,10 @@ impl ServiceRegistry {
         }
     }
 
-    fn desired(&self) -> MutexGuard<'_, BTreeMap<InstanceId, ServiceRegistration>> {
-        self.desired.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn dirty(&self) -> MutexGuard<'_, BTreeSet<InstanceId>> {
-        self.dirty.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a guard that marks an instance as dirty, unless it is disarmed after a successful sync.
     fn dirty_on_drop(&self, id: InstanceId) -> ScopeGuard<InstanceId, impl FnOnce(InstanceId)> {
         scopeguard::guard(id, |id| {
-            self.dirty().insert(id);
+            self.dirty.lock().insert(id);
         })
     }
 
@@ -130,12 +122,12 @@ impl ServiceRegistry {
                 self.client.register_check(check).await?;
                 self.client.update_check(HEARTBEAT_CHECK, passing).await?;
                 self.register_member_service().await?;
-                let ids = self.desired().keys().cloned().collect::<Vec<_>>();
-                self.dirty().extend(ids);
+                let ids = self.desired.lock().keys().cloned().collect::<Vec<_>>();
+                self.dirty.lock().extend(ids);
             }
             Err(error) => return Err(error),
         }
-        if !self.dirty().is_empty() {
+        if !self.dirty.lock().is_empty() {
             self.agent_responded.notify_one();
         }
         Ok(())
@@ -152,7 +144,7 @@ impl ServiceRegistry {
     }
 
     async fn sync_pending(&self) -> Result<()> {
-        let dirty = self.dirty().clone();
+        let dirty = self.dirty.lock().clone();
         for id in &dirty {
             self.sync_instance(id, true).await?;
         }
@@ -196,7 +188,7 @@ impl ServiceRegistry {
     /// Registers an instance and waits until the catalog shows it.
     pub(crate) async fn register(&self, registration: ServiceRegistration) -> Result<()> {
         let id = registration.instance.id.clone();
-        let previous = self.desired().insert(id.clone(), registration.clone());
+        let previous = self.desired.lock().insert(id.clone(), registration.clone());
         let is_new = previous.as_ref() != Some(&registration);
         let change = CatalogChange {
             service: registration.instance.service.to_string(),
@@ -208,7 +200,7 @@ impl ServiceRegistry {
 
     /// Removes an instance and waits until the catalog does not show it any more.
     pub(crate) async fn deregister(&self, id: &InstanceId) -> Result<()> {
-        let previous = self.desired().remove(id);
+        let previous = self.desired.lock().remove(id);
         let guard = self.dirty_on_drop(id.clone());
         let service = match (self.service_of_instance(id).await, previous) {
             (Ok(service), _) => service,
@@ -230,7 +222,7 @@ impl ServiceRegistry {
     /// Removes instances of an earlier process, unless they were registered again.
     pub(crate) async fn remove_old_instances(&self, instances: Vec<(InstanceId, String)>) {
         for (id, _) in instances {
-            let is_desired = self.desired().contains_key(&id);
+            let is_desired = self.desired.lock().contains_key(&id);
             if !is_desired && let Err(error) = self.deregister(&id).await {
                 tracing::warn!(%error, %id, "an old registration could not be removed");
             }
@@ -240,8 +232,8 @@ impl ServiceRegistry {
     /// Removes all instances and the node. `timeout` limits the wait for the catalog.
     pub(crate) async fn leave(&self, timeout: Duration) -> Result<()> {
         let deadline = Instant::now() + timeout;
-        self.desired().clear();
-        self.dirty().clear();
+        self.desired.lock().clear();
+        self.dirty.lock().clear();
         let (instances, mut result) = match self.agent_instances().await {
             Ok(instances) => (instances, Ok(())),
             Err(error) => (Vec::new(), Err(error)),
@@ -273,13 +265,13 @@ impl ServiceRegistry {
     async fn sync_instance(&self, id: &InstanceId, force: bool) -> Result<()> {
         let guard = self.dirty_on_drop(id.clone());
         let _lock = self.agent_lock.lock().await;
-        let desired = self.desired().get(id).cloned();
+        let desired = self.desired.lock().get(id).cloned();
         match &desired {
             Some(registration) => self.update_agent(registration, force).await?,
             None => self.client.deregister_service(&service_id(id)).await?,
         }
-        if self.desired().get(id) == desired.as_ref() {
-            self.dirty().remove(id);
+        if self.desired.lock().get(id) == desired.as_ref() {
+            self.dirty.lock().remove(id);
             ScopeGuard::into_inner(guard);
         }
         Ok(())
@@ -347,7 +339,7 @@ impl ServiceRegistry {
     /// Applies a change once and waits for the catalog, unless a later call has replaced the change.
     async fn apply(&self, change: &CatalogChange, is_new: bool, is_retry: bool) -> Result<()> {
         let (service, id) = (&change.service, &change.id);
-        let is_replaced = || self.desired().get(id) != change.desired.as_ref();
+        let is_replaced = || self.desired.lock().get(id) != change.desired.as_ref();
         if is_replaced() {
             return Ok(());
         }

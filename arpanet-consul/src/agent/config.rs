@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use arpanet_core::admission::Membership;
 use arpanet_core::roster::Role;
 use arpanet_core::{NodeAddr, Result};
+use derive_setters::Setters;
 use serde_json::{Value, json};
 
 use super::access_control::{AgentTls, add_access_control};
@@ -17,7 +18,8 @@ use crate::error::invalid_input;
 const MAX_LOG_FILE_BYTES: u64 = 10 << 20;
 
 /// Settings of the node's Consul process.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Setters)]
+#[setters(generate = false, strip_option)]
 #[non_exhaustive]
 pub struct ConsulAgentConfig {
     /// The Consul program, version 1.8 or later.
@@ -27,15 +29,19 @@ pub struct ConsulAgentConfig {
     /// Unix socket of the HTTP API, for this node.
     pub socket: PathBuf,
     /// Domain of Consul's DNS.
+    #[setters(generate, into)]
     pub domain: String,
     /// DNS servers for all other names. Without any, Consul resolves names of its own domain only.
     pub recursors: Vec<IpAddr>,
     /// Datacenter of all agents in the cluster.
+    #[setters(generate, into)]
     pub datacenter: String,
     /// The cluster's ACL token. With a token, agents deny requests without one; the boot node creates it, with all
     /// permissions. `None` disables access control.
+    #[setters(generate)]
     pub token: Option<AclToken>,
     /// Certificates for TLS between agents. `None`: only the gossip key and the overlay protect their traffic.
+    #[setters(generate)]
     pub tls: Option<AgentTls>,
     /// Multiplier of Raft's and Serf's timeouts, from 1 to 10. With 1, a new leader is elected within two seconds, but
     /// a busy host can lose its leadership. Consul's default is 5.
@@ -63,38 +69,10 @@ impl ConsulAgentConfig {
         }
     }
 
-    /// Sets the domain of Consul's DNS.
-    #[must_use]
-    pub fn domain(mut self, domain: impl Into<String>) -> Self {
-        self.domain = domain.into();
-        self
-    }
-
     /// Adds DNS servers for all other names.
     #[must_use]
     pub fn recursors(mut self, recursors: impl IntoIterator<Item = IpAddr>) -> Self {
         self.recursors.extend(recursors);
-        self
-    }
-
-    /// Sets the datacenter.
-    #[must_use]
-    pub fn datacenter(mut self, datacenter: impl Into<String>) -> Self {
-        self.datacenter = datacenter.into();
-        self
-    }
-
-    /// Enables access control with this ACL token.
-    #[must_use]
-    pub fn token(mut self, token: AclToken) -> Self {
-        self.token = Some(token);
-        self
-    }
-
-    /// Enables TLS between agents with these certificates.
-    #[must_use]
-    pub fn tls(mut self, tls: AgentTls) -> Self {
-        self.tls = Some(tls);
         self
     }
 

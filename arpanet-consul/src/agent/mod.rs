@@ -57,6 +57,8 @@ pub type SpawnFn = Arc<dyn Fn(&mut Command) -> io::Result<Child> + Send + Sync>;
 /// The roster determines which nodes are servers. The first server bootstraps Consul's cluster, and only if the roster
 /// has no other server and the node has no data yet. All others join through the HTTP API, which is faster than
 /// Consul's own retries.
+#[derive(derive_more::Debug)]
+#[debug("ConsulAgent {{ config: {config:?}, .. }}")]
 pub struct ConsulAgent {
     config: ConsulAgentConfig,
     spawn: SpawnFn,
@@ -90,14 +92,6 @@ struct RunningAgent {
     follows_roster: bool,
     other_servers: watch::Sender<Vec<Ipv4Addr>>,
     _supervisor: AbortOnDropHandle<()>,
-}
-
-impl std::fmt::Debug for ConsulAgent {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ConsulAgent")
-            .field("config", &self.config)
-            .finish_non_exhaustive()
-    }
 }
 
 impl ConsulAgent {

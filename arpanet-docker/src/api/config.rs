@@ -2,6 +2,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use derive_setters::Setters;
 use ipnet::Ipv4Net;
 
 use crate::DockerConfig;
@@ -42,12 +43,14 @@ impl ContainerDns {
 }
 
 /// Configuration of a [`DockerApi`](super::DockerApi).
-#[derive(derive_more::Debug, Clone)]
+#[derive(derive_more::Debug, Clone, Setters)]
+#[setters(generate = false)]
 #[non_exhaustive]
 pub struct DockerApiConfig {
     /// The engine's socket.
     pub engine_socket: PathBuf,
     /// DNS settings for new containers.
+    #[setters(generate)]
     pub dns: ContainerDns,
     /// DNS names of the API's address, in lower case. Requests for other hosts are rejected.
     pub dns_names: Vec<String>,
@@ -69,13 +72,6 @@ impl DockerApiConfig {
             is_extra_source: Arc::new(|_| false),
             allowed_sources: (241..=255).map(system_subnet).collect(),
         }
-    }
-
-    /// Sets the DNS settings for new containers.
-    #[must_use]
-    pub fn dns(mut self, dns: ContainerDns) -> Self {
-        self.dns = dns;
-        self
     }
 
     /// Accepts requests for these DNS names, in addition to the API's address.

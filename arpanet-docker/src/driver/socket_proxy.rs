@@ -25,6 +25,7 @@ use std::time::Duration;
 use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Error, ErrorKind, Result};
 use bytes::Bytes;
+use derive_setters::Setters;
 use serde_json::json;
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
@@ -52,7 +53,8 @@ const VERSION_METHOD: &str = "Arpanet.Hello";
 const STOP_METHOD: &str = "Arpanet.End";
 
 /// Configuration of a proxy.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Setters)]
+#[setters(generate = false)]
 #[non_exhaustive]
 pub struct PluginProxyConfig {
     /// The socket where the engine looks for the plugin.
@@ -64,7 +66,8 @@ pub struct PluginProxyConfig {
     /// How long after the start of the proxy the agent can take to start. Until then, requests that create something wait for
     /// it. Later ones wait for 5 s, or for this time if it is shorter.
     pub agent_start_timeout: Duration,
-    /// The result of [`proxy_version`]; by default [`PROXY_VERSION`].
+    /// The result of [`proxy_version`]; by default [`PROXY_VERSION`]. Another value can distinguish builds.
+    #[setters(generate, into)]
     pub version: String,
 }
 
@@ -84,13 +87,6 @@ impl PluginProxyConfig {
             agent_start_timeout: Duration::from_secs(40),
             version: PROXY_VERSION.to_owned(),
         }
-    }
-
-    /// Sets the version, for example to distinguish builds.
-    #[must_use]
-    pub fn version(mut self, version: impl Into<String>) -> Self {
-        self.version = version.into();
-        self
     }
 
     /// Sets the time that the agent can take to start.

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use arpanet_core::{ErrorKind, Result};
 use arpanet_router::RouterConfig;
+use derive_setters::Setters;
 use serde::{Deserialize, Serialize};
 
 use crate::RouterPassword;
@@ -26,7 +27,8 @@ pub enum ExistingRouter {
 }
 
 /// Settings of a [`WeaveOverlay`](crate::WeaveOverlay). Timeouts are in milliseconds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[setters(generate = false, strip_option)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct WeaveConfig {
@@ -38,12 +40,14 @@ pub struct WeaveConfig {
     /// The address of weave's HTTP API, as `IP:PORT` or as the path of a Unix socket. Default: `127.0.0.1:6784`. Any program that can
     /// access the API controls the router; a socket is not accessible to other users of the host.
     #[serde(default = "default_http_addr")]
+    #[setters(generate, into)]
     pub http_addr: String,
     /// The program `weaver`, which is launched unless a router is already running.
     #[serde(default)]
     pub binary: Option<PathBuf>,
     /// The container image that is used if there is an engine and no `binary`. Default: the image of weave's maintained fork.
     #[serde(default = "default_image")]
+    #[setters(generate, into)]
     pub image: String,
     /// How to handle a router that is already running.
     #[serde(default)]
@@ -54,6 +58,7 @@ pub struct WeaveConfig {
     pub port: u16,
     /// The name of weave's bridge. Default: `weave`.
     #[serde(default = "default_bridge")]
+    #[setters(generate, into)]
     pub bridge: String,
     /// The MTU of the overlay, in bytes: 576 to 65,411. Default: the underlay's MTU minus 124, at most 1376, which is weave's
     /// own default. Other nodes must have the same or a larger one.
@@ -68,6 +73,7 @@ pub struct WeaveConfig {
     pub encryption: bool,
     /// The password of an existing weave network. Default: derived from the cluster's key.
     #[serde(default)]
+    #[setters(generate)]
     pub password: Option<RouterPassword>,
     /// Timeout for a request to weave's API: 100 to 60,000. Default: 3,000.
     #[serde(default = "default_request_timeout_ms")]
@@ -127,24 +133,10 @@ impl WeaveConfig {
         }
     }
 
-    /// Sets the address of weave's HTTP API.
-    #[must_use]
-    pub fn http_addr(mut self, at: impl Into<String>) -> Self {
-        self.http_addr = at.into();
-        self
-    }
-
     /// Sets the program to launch if no router is running.
     #[must_use]
     pub fn binary(mut self, program: impl AsRef<Path>) -> Self {
         self.binary = Some(program.as_ref().to_owned());
-        self
-    }
-
-    /// Sets the container image to launch if no router is running and there is no `binary`.
-    #[must_use]
-    pub fn image(mut self, image: impl Into<String>) -> Self {
-        self.image = image.into();
         self
     }
 
@@ -159,13 +151,6 @@ impl WeaveConfig {
     #[must_use]
     pub const fn port(mut self, port: u16) -> Self {
         self.port = port;
-        self
-    }
-
-    /// Sets the name of weave's bridge.
-    #[must_use]
-    pub fn bridge(mut self, bridge: impl Into<String>) -> Self {
-        self.bridge = bridge.into();
         self
     }
 
@@ -187,13 +172,6 @@ impl WeaveConfig {
     #[must_use]
     pub const fn encryption(mut self, encryption: bool) -> Self {
         self.encryption = encryption;
-        self
-    }
-
-    /// Sets the password of an existing weave network.
-    #[must_use]
-    pub fn password(mut self, password: RouterPassword) -> Self {
-        self.password = Some(password);
         self
     }
 

@@ -1,7 +1,5 @@
 //! The password of weave routers.
 
-use std::fmt;
-
 use arpanet_core::admission::ClusterKey;
 use arpanet_core::roster::ClusterId;
 use hkdf::Hkdf;
@@ -13,7 +11,8 @@ use zeroize::Zeroizing;
 const HKDF_INFO: &[u8] = b"arpanet2 weave v1";
 
 /// A password of weave routers. It is hidden in `Debug` output and zeroed when dropped.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[derive(derive_more::Debug, Clone, PartialEq, Eq, Deserialize)]
+#[debug("RouterPassword(secret)")]
 #[serde(from = "String")]
 pub struct RouterPassword(Zeroizing<String>);
 
@@ -48,12 +47,6 @@ impl RouterPassword {
 impl From<String> for RouterPassword {
     fn from(text: String) -> Self {
         Self::new(text)
-    }
-}
-
-impl fmt::Debug for RouterPassword {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RouterPassword(secret)")
     }
 }
 

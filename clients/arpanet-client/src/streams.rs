@@ -1,6 +1,5 @@
 //! Responses that continue: lines of JSON, and server-sent events.
 
-use std::fmt;
 use std::io;
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -24,17 +23,13 @@ type Body = StreamReader<BoxStream<'static, io::Result<Bytes>>, Bytes>;
 pub type ServerEvents = JsonLines<StateEvent>;
 
 /// A [`Stream`] of events from the node. Dropping it cancels the operation that sends them.
+#[derive(derive_more::Debug)]
+#[debug("JsonLines {{ .. }}")]
 pub struct JsonLines<T> {
     lines: Lines<Body>,
     /// Precedes each event. Other lines are skipped.
     prefix: &'static str,
     _event: PhantomData<fn() -> T>,
-}
-
-impl<T> fmt::Debug for JsonLines<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("JsonLines").finish_non_exhaustive()
-    }
 }
 
 impl<T: DeserializeOwned> JsonLines<T> {

@@ -6,7 +6,6 @@ mod operations;
 mod renamed_keys;
 mod status_details;
 
-use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use arpanet_core::admission::PasswordVerifier;
@@ -177,7 +176,10 @@ pub struct Registration {
 }
 
 /// A system subnet in which a node can reject all packets to its own address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display,
+)]
+#[display(rename_all = "lowercase")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[serde(rename_all = "lowercase")]
@@ -186,15 +188,6 @@ pub enum HideableSubnet {
     Docker,
     /// The discovery agent and DNS
     Discovery,
-}
-
-impl fmt::Display for HideableSubnet {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Docker => "docker",
-            Self::Discovery => "discovery",
-        })
-    }
 }
 
 /// An application network.

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use derive_setters::Setters;
 use serde::{Deserialize, Serialize};
 
 /// Settings of a [`DnsServer`](crate::DnsServer).
@@ -12,13 +13,16 @@ use serde::{Deserialize, Serialize};
 /// let config = DnsConfig::default().upstreams(["192.168.8.1:53".parse().unwrap()]);
 /// assert_eq!(config.domain, "consul");
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[setters(strip_option)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct DnsConfig {
     /// The domain that the server answers for. Default: `consul`, independent of the discovery backend.
+    #[setters(into)]
     pub domain: String,
     /// Resolvers for names outside of the domain, in order of preference. Default: none.
+    #[setters(skip)]
     pub upstreams: Vec<SocketAddr>,
     /// Another server that answers for the domain, such as Consul's DNS server. Names of nodes, and reverse names in system
     /// subnets, are still answered here. Default: none.
@@ -39,31 +43,10 @@ impl Default for DnsConfig {
 }
 
 impl DnsConfig {
-    /// Sets the domain.
-    #[must_use]
-    pub fn domain(mut self, domain: impl Into<String>) -> Self {
-        self.domain = domain.into();
-        self
-    }
-
     /// Sets the resolvers for names outside of the domain.
     #[must_use]
     pub fn upstreams(mut self, upstreams: impl IntoIterator<Item = SocketAddr>) -> Self {
         self.upstreams = upstreams.into_iter().collect();
-        self
-    }
-
-    /// Sets another server that answers for the domain.
-    #[must_use]
-    pub fn forward_zone(mut self, server: SocketAddr) -> Self {
-        self.forward_zone = Some(server);
-        self
-    }
-
-    /// Sets the timeout for each resolver.
-    #[must_use]
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
         self
     }
 }

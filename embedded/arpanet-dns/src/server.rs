@@ -1,7 +1,6 @@
 //! The DNS server: keeps an index of discovery's data, and serves sockets.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -27,6 +26,8 @@ const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A DNS server for the names of a [`Discovery`]. The caller binds the sockets, in any network namespace.
 ///
 /// The server stops when it is dropped.
+#[derive(derive_more::Debug)]
+#[debug("DnsServer {{ domain: {:?}, .. }}", handler.domain)]
 pub struct DnsServer {
     handler: Arc<QueryHandler>,
     /// The addresses of the shared sockets.
@@ -35,14 +36,6 @@ pub struct DnsServer {
     /// The search lists of the host and of the container engine.
     search_lists: Mutex<[SearchList; 2]>,
     tasks: Mutex<JoinSet<()>>,
-}
-
-impl fmt::Debug for DnsServer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DnsServer")
-            .field("domain", &self.handler.domain)
-            .finish_non_exhaustive()
-    }
 }
 
 impl DnsServer {

@@ -1,9 +1,8 @@
 //! Implements [`Discovery`] with a gossip engine.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::admission::{ClusterKeys, Membership, PasswordVerifier, Secret};
@@ -19,6 +18,7 @@ use arpanet_core::{
 };
 use arpanet_macros::async_impl;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::config::GossipConfig;
@@ -34,24 +34,18 @@ const BACKEND: &str = "gossip";
 /// Runs on any [`DatagramTransport`]: the port that it shares with the tunnel, or its own socket
 /// ([`UdpTransport`](crate::UdpTransport)). Dropping it stops the node without notice to the others, like
 /// [`stop`](Discovery::stop).
+#[derive(derive_more::Debug)]
 pub struct GossipDiscovery {
     config: GossipConfig,
+    #[debug(skip)]
     key: Secret<32>,
     transport: Arc<dyn DatagramTransport>,
     file: Option<StateFile>,
+    #[debug(skip)]
     running: Mutex<Option<Arc<RunningGossip>>>,
     /// Held during `start`, `stop` and `leave`.
+    #[debug(skip)]
     start_stop_lock: tokio::sync::Mutex<()>,
-}
-
-impl fmt::Debug for GossipDiscovery {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GossipDiscovery")
-            .field("config", &self.config)
-            .field("transport", &self.transport)
-            .field("file", &self.file)
-            .finish_non_exhaustive()
-    }
 }
 
 impl GossipDiscovery {
@@ -146,13 +140,9 @@ impl GossipDiscovery {
         }
     }
 
-    fn running_slot(&self) -> MutexGuard<'_, Option<Arc<RunningGossip>>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the running node, even if it was evicted from the cluster.
     fn running(&self) -> Result<Arc<RunningGossip>> {
-        let running = self.running_slot().clone();
+        let running = self.running.lock().clone();
         let running = running
             .filter(|running| !running.is_leaving())
             .ok_or_else(|| {
@@ -211,7 +201,7 @@ impl Discovery for GossipDiscovery {
 
     async fn start(&self, membership: &Membership) -> Result<()> {
         let _guard = self.start_stop_lock.lock().await;
-        let previous = self.running_slot().clone();
+        let previous = self.running.lock().clone();
         let running = match previous {
             // This includes a previous start whose caller was cancelled.
             Some(running) if running.belongs_to(membership) => {
@@ -225,7 +215,7 @@ impl Discovery for GossipDiscovery {
             previous => {
                 if let Some(previous) = previous {
                     previous.stop().await;
-                    *self.running_slot() = None;
+                    *self.running.lock() = None;
                 }
                 let running = RunningGossip::start(
                     self.config.clone(),
@@ -237,14 +227,14 @@ impl Discovery for GossipDiscovery {
                 .await
                 .map_err(|error| with_context("start", error))?;
                 let running = Arc::new(running);
-                *self.running_slot() = Some(Arc::clone(&running));
+                *self.running.lock() = Some(Arc::clone(&running));
                 running
             }
         };
         let ready = running.wait_until_ready().await;
         if ready.is_err() {
             running.stop().await;
-            *self.running_slot() = None;
+            *self.running.lock() = None;
         }
         ready.map_err(|error| with_context("start", error))
     }
@@ -403,12 +393,12 @@ impl Discovery for GossipDiscovery {
 
     async fn leave(&self, limit: Duration) -> Result<()> {
         let _guard = self.start_stop_lock.lock().await;
-        let Some(running) = self.running_slot().clone() else {
+        let Some(running) = self.running.lock().clone() else {
             return Ok(());
         };
         let is_evicted = running.is_evicted();
         running.leave(limit).await;
-        *self.running_slot() = None;
+        *self.running.lock() = None;
         match &self.file {
             Some(file) if is_evicted => file
                 .run(StateFile::remove)
@@ -420,11 +410,11 @@ impl Discovery for GossipDiscovery {
 
     async fn stop(&self) -> Result<()> {
         let _guard = self.start_stop_lock.lock().await;
-        let Some(running) = self.running_slot().clone() else {
+        let Some(running) = self.running.lock().clone() else {
             return Ok(());
         };
         running.stop().await;
-        *self.running_slot() = None;
+        *self.running.lock() = None;
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use arpanet_core::discovery::WriteResult;
 use arpanet_core::task::spawn_boxed;
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rand::TryRng;
 use rand::rngs::SysRng;
 use tokio::sync::{Notify, oneshot};
@@ -96,7 +97,7 @@ impl EngineDriver {
         &self,
         operation: impl FnOnce(&mut GossipEngine, Duration) -> R,
     ) -> Result<R> {
-        let mut inner = self.shared.lock();
+        let mut inner = self.shared.inner.lock();
         if inner.event_handler.is_none() {
             return Err(stopped_error());
         }
@@ -109,7 +110,7 @@ impl EngineDriver {
 
     /// Like [`call`](Self::call), for a query. It does not wake the driver's task, which can be on another thread.
     pub(crate) fn read<R>(&self, query: impl FnOnce(&GossipEngine) -> R) -> Result<R> {
-        let inner = self.shared.lock();
+        let inner = self.shared.inner.lock();
         inner.event_handler.as_ref().ok_or_else(stopped_error)?;
         Ok(query(&inner.engine))
     }
@@ -123,7 +124,7 @@ impl EngineDriver {
         operation: impl FnOnce(&mut GossipEngine, Duration) -> Result<OperationId>,
     ) -> Result<WriteResult> {
         let ended = {
-            let mut inner = self.shared.lock();
+            let mut inner = self.shared.inner.lock();
             if inner.event_handler.is_none() {
                 return Err(stopped_error());
             }
@@ -154,40 +155,35 @@ impl EngineDriver {
     /// Sends all pending datagrams and stops. A second call does nothing.
     pub(crate) async fn flush_and_stop(&self, limit: Duration) {
         let _ = self.call(GossipEngine::send_open_push);
-        self.shared.lock().is_finishing = true;
+        self.shared.inner.lock().is_finishing = true;
         self.shared.wake.notify_one();
-        let task = self.take_task();
+        let task = self.task.lock().take();
         if let Some(mut task) = task
             && tokio::time::timeout(limit, &mut task).await.is_err()
         {
             task.abort();
         }
-        self.shared.lock().close();
+        self.shared.inner.lock().close();
     }
 
     /// Stops immediately and releases the transport. A second call does nothing.
     pub(crate) async fn stop(&self) {
-        let task = self.take_task();
-        self.shared.lock().close();
+        let task = self.task.lock().take();
+        self.shared.inner.lock().close();
         if let Some(task) = task {
             task.abort();
             // The task was aborted, so the result is an error.
             let _ = task.await;
         }
     }
-
-    fn take_task(&self) -> Option<JoinHandle<()>> {
-        let mut task = self.task.lock().unwrap_or_else(PoisonError::into_inner);
-        task.take()
-    }
 }
 
 impl Drop for EngineDriver {
     fn drop(&mut self) {
-        if let Some(task) = self.take_task() {
+        if let Some(task) = self.task.get_mut().take() {
             task.abort();
         }
-        self.shared.lock().close();
+        self.shared.inner.lock().close();
     }
 }
 
@@ -200,20 +196,15 @@ impl SharedDriver {
         self.started_at.elapsed()
     }
 
-    /// Ignores poisoning, because no code panics while it changes the state.
-    fn lock(&self) -> MutexGuard<'_, DriverInner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn handle_datagram(&self, datagram: &[u8], from: SocketAddr) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.engine.handle_datagram(self.now(), from, datagram);
         inner.dispatch_events();
     }
 
     /// Returns the next deadline, and whether the driver continues.
     fn run_due_timers(&self) -> (Option<Duration>, bool) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let now = self.now();
         if now >= inner.next_reseed {
             inner.reseed(now);
@@ -230,7 +221,7 @@ impl SharedDriver {
     }
 
     fn close_transport(&self, error: &Error) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if let Some(event_handler) = &mut inner.event_handler {
             tracing::warn!(%error, "the transport of gossip is closed");
             event_handler(DriverEvent::TransportClosed);
@@ -335,7 +326,7 @@ async fn receive_batch<'a>(
 
 async fn send_all(shared: &SharedDriver, transport: &dyn DatagramTransport) {
     loop {
-        let batch = shared.lock().engine.poll_batch();
+        let batch = shared.inner.lock().engine.poll_batch();
         let Some((to, datagrams)) = batch else {
             return;
         };

@@ -4,8 +4,6 @@
 //! the identities of both ends (static Diffie-Hellman) and a random token of the receiver. A valid MAC proves the
 //! sender, and that the datagram was made for this receiver after it had sent the token.
 
-use std::fmt;
-
 use arpanet_core::NodeAddr;
 use arpanet_core::roster::{ClusterId, NodePublicKey, RosterEntry};
 use ed25519_dalek::{SigningKey, VerifyingKey};
@@ -53,14 +51,9 @@ impl From<&RosterEntry> for NodeId {
 }
 
 /// The key of one direction of a link.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("LinkKey(..)")]
 pub(crate) struct LinkKey(Zeroizing<[u8; 32]>);
-
-impl fmt::Debug for LinkKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("LinkKey(..)")
-    }
-}
 
 impl LinkKey {
     /// Derives the key for datagrams from `from` to `to`, which has chosen the token. `shared` is the result of

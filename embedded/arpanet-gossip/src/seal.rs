@@ -15,7 +15,6 @@
 //! After a key rotation, datagrams under the previous key are accepted for a few seconds. Under older keys, datagrams
 //! are still decrypted to identify members that need the new key, but their content is rejected.
 
-use std::fmt;
 use std::time::Duration;
 
 use arpanet_core::admission::ClusterKey;
@@ -68,6 +67,8 @@ pub(crate) struct PreviousKeyRef {
 }
 
 /// Encrypts and decrypts datagrams with the cluster's keys.
+#[derive(derive_more::Debug)]
+#[debug("Sealer {{ cluster: {cluster:?}, key: {}, .. }}", current.0)]
 pub(crate) struct Sealer {
     cluster_tag: [u8; 4],
     cluster: ClusterId,
@@ -89,15 +90,6 @@ struct PreviousKey {
     id: u32,
     keys: DerivedKeys,
     accepted_until: Duration,
-}
-
-impl fmt::Debug for Sealer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sealer")
-            .field("cluster", &self.cluster)
-            .field("key", &self.current.0)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Sealer {

@@ -8,7 +8,6 @@
 //! was declared down.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
@@ -203,6 +202,8 @@ impl Runtime<SwimId> for ActionCollector {
 }
 
 /// The state of foca and its timers.
+#[derive(derive_more::Debug)]
+#[debug("Swim {{ me: {:?}, .. }}", foca.identity())]
 pub(crate) struct Swim {
     foca: Foca<SwimId, PostcardCodec, StdRng, foca::NoCustomBroadcast>,
     config: GossipConfig,
@@ -211,14 +212,6 @@ pub(crate) struct Swim {
     next_timer: u64,
     /// Avoids a search through thousands of members while there is no suspicion. Stays true until the engine resets it.
     pub(crate) may_have_suspects: bool,
-}
-
-impl fmt::Debug for Swim {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Swim")
-            .field("me", self.foca.identity())
-            .finish_non_exhaustive()
-    }
 }
 
 impl Swim {

@@ -1,7 +1,7 @@
 //! The [`PacketTransport`] implementation.
 
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use arpanet_core::admission::Membership;
 use arpanet_core::overlay::OverlayCapabilities;
@@ -11,6 +11,7 @@ use arpanet_netlink::{Namespace, Netlink};
 use arpanet_router::{
     LaunchContext, PacketTransport, PeerMonitor, RoutedOverlay, RouterConfig, Uplink, underlay_mtu,
 };
+use parking_lot::Mutex;
 
 use crate::config::{TunnelKind, WireGuardConfig};
 use crate::descriptor_store::{self, DescriptorStore, NoStore, SOCKETS};
@@ -90,10 +91,7 @@ impl WireGuardTransport {
     /// Returns the WireGuard implementation that the last launch selected. `None` before the first launch.
     #[must_use]
     pub fn tunnel_kind(&self) -> Option<TunnelKind> {
-        *self
-            .active_kind
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        *self.active_kind.lock()
     }
 
     /// Returns the relay, which survives launches. It works only with the built-in tunnels.
@@ -191,10 +189,7 @@ impl PacketTransport for WireGuardTransport {
             true => TunnelKind::Kernel,
             false => TunnelKind::Userspace,
         };
-        *self
-            .active_kind
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(kind);
+        *self.active_kind.lock() = Some(kind);
         let peers = PeerMonitor::new(context.host.namespace())?;
         let shared_port = Arc::clone(&self.shared_port);
         if let Some(port) = tunnel.relay_port.take() {

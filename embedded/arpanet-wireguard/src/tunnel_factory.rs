@@ -10,6 +10,7 @@ use arpanet_macros::async_impl;
 use arpanet_netlink::Namespace;
 use arpanet_router::UNDERLAY_MARK;
 use async_trait::async_trait;
+use derive_setters::Setters;
 
 use crate::config::TunnelKind;
 use crate::descriptor_store::DescriptorStore;
@@ -22,7 +23,8 @@ use crate::tunnel::{
 };
 
 /// A running tunnel.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Setters)]
+#[setters(generate = false, strip_option)]
 #[non_exhaustive]
 pub struct LaunchedTunnel {
     /// The tunnel.
@@ -32,6 +34,7 @@ pub struct LaunchedTunnel {
     /// UDP port of the tunnel, if it differs from the overlay's port.
     pub port: Option<u16>,
     /// Sends and receives other datagrams on the overlay's port.
+    #[setters(generate)]
     pub datagram_transport: Option<Arc<dyn DatagramTransport>>,
     pub(crate) relay_port: Option<Arc<RelayPort>>,
 }
@@ -53,13 +56,6 @@ impl LaunchedTunnel {
     #[must_use]
     pub const fn port(mut self, port: u16) -> Self {
         self.port = Some(port);
-        self
-    }
-
-    /// Sets the transport for other datagrams.
-    #[must_use]
-    pub fn datagram_transport(mut self, transport: Arc<dyn DatagramTransport>) -> Self {
-        self.datagram_transport = Some(transport);
         self
     }
 }

@@ -1,6 +1,5 @@
 //! Datagrams of other protocols on the tunnel's UDP port.
 
-use std::fmt;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,7 +21,8 @@ pub(super) const QUEUE_LEN: usize = 512;
 
 /// Sends and receives datagrams of another protocol, such as gossip, on the tunnel's port. Clones share one queue, so each
 /// datagram is received once.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("DemuxChannel {{ .. }}")]
 pub struct DemuxChannel {
     engine: Arc<TunnelEngine>,
     queue: Arc<Mutex<mpsc::Receiver<(Bytes, SocketAddr)>>>,
@@ -103,11 +103,5 @@ impl DatagramTransport for DemuxChannel {
             .recv()
             .await
             .ok_or_else(stopped_error)
-    }
-}
-
-impl fmt::Debug for DemuxChannel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DemuxChannel").finish_non_exhaustive()
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
 use arpanet_core::{Error, ErrorKind, Result};
@@ -13,6 +13,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use nix::sys::socket::MsgFlags;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::allowed_ips::AllowedIps;
 use super::clock::BootInstant;
@@ -65,7 +66,7 @@ pub(super) struct TunnelEngine {
     pub(super) mtu: u16,
     pub(super) index_table: IndexTable,
     pub(super) key: PrivateKey,
-    cookie_checker: Mutex<CookieChecker>,
+    pub(super) cookie_checker: Mutex<CookieChecker>,
     pub(super) timestamps: Mutex<TimestampSource>,
     peer_map: RwLock<PeerMap>,
     is_stopping: AtomicBool,
@@ -122,7 +123,7 @@ impl TunnelEngine {
     }
 
     pub(super) fn peer_map(&self) -> RwLockReadGuard<'_, PeerMap> {
-        self.peer_map.read().unwrap_or_else(PoisonError::into_inner)
+        self.peer_map.read()
     }
 
     pub(super) fn peer(&self, key: &PublicKey) -> Option<Arc<TunnelPeer>> {
@@ -132,10 +133,7 @@ impl TunnelEngine {
     pub(super) fn set_peer(&self, config: PeerConfig) {
         let now = BootInstant::now();
         let peer = {
-            let mut peer_map = self
-                .peer_map
-                .write()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut peer_map = self.peer_map.write();
             let key = config.public_key;
             let new = || Arc::new(TunnelPeer::new(key, now));
             let peer = Arc::clone(peer_map.by_key.entry(key).or_insert_with(new));
@@ -157,10 +155,7 @@ impl TunnelEngine {
     }
 
     pub(super) fn remove_peer(&self, key: &PublicKey) {
-        let mut peer_map = self
-            .peer_map
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut peer_map = self.peer_map.write();
         let removed_peer = peer_map.by_key.remove(key);
         peer_map
             .allowed_ips
@@ -212,11 +207,7 @@ impl TunnelEngine {
         now: BootInstant,
     ) {
         let index = self.index_table.allocate(peer);
-        let timestamp = {
-            let source = self.timestamps.lock();
-            let mut source = source.unwrap_or_else(PoisonError::into_inner);
-            source.next(SystemTime::now(), now)
-        };
+        let timestamp = self.timestamps.lock().next(SystemTime::now(), now);
         match Initiation::create(&self.key, &peer.key, index, timestamp) {
             Ok((pending_initiation, mut message)) => {
                 state.cookie_generator.add_macs(&mut message, now);
@@ -381,12 +372,6 @@ impl TunnelEngine {
         let send_path = peer.send_path();
         self.index_table
             .remove(&state.add_keypair(Arc::clone(keypair), send_path.keypair.as_ref()));
-    }
-
-    pub(super) fn cookie_checker(&self) -> MutexGuard<'_, CookieChecker> {
-        self.cookie_checker
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn send(&self, message: &[u8], to: SocketAddr) {

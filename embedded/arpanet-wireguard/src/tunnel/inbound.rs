@@ -174,7 +174,7 @@ impl<'b> ReceiveBatch<'_, 'b> {
         if kind == MessageType::CookieReply {
             return engine.consume_cookie_reply(receiver_index(kind, datagram), datagram, now);
         }
-        let check = engine.cookie_checker().check_macs(datagram, from, now);
+        let check = engine.cookie_checker.lock().check_macs(datagram, from, now);
         match check {
             MacCheck::Accept => {}
             MacCheck::SendCookie(reply) => {
@@ -192,7 +192,7 @@ impl<'b> ReceiveBatch<'_, 'b> {
             MessageType::CookieReply | MessageType::Data => None,
         };
         let elapsed = BootInstant::now().saturating_duration_since(started);
-        engine.cookie_checker().add_processing_time(elapsed);
+        engine.cookie_checker.lock().add_processing_time(elapsed);
         result
     }
 }

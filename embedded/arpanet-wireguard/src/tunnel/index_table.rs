@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
+
+use parking_lot::RwLock;
 
 use super::peer::TunnelPeer;
 use super::protocol::Keypair;
@@ -19,13 +21,12 @@ pub(super) struct IndexTable(RwLock<HashMap<u32, IndexEntry>>);
 
 impl IndexTable {
     pub(super) fn get(&self, index: u32) -> Option<IndexEntry> {
-        let entries = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        entries.get(&index).cloned()
+        self.0.read().get(&index).cloned()
     }
 
     /// Allocates a random index for a handshake with a peer.
     pub(super) fn allocate(&self, peer: &Arc<TunnelPeer>) -> u32 {
-        let mut entries = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.write();
         loop {
             let index = rand::random();
             if let Entry::Vacant(entry) = entries.entry(index) {
@@ -44,22 +45,21 @@ impl IndexTable {
             peer: Arc::clone(peer),
             keypair: Some(Arc::clone(keypair)),
         };
-        let mut entries = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        entries.insert(keypair.local_index, indexed);
+        self.0.write().insert(keypair.local_index, indexed);
     }
 
     pub(super) fn remove(&self, indices: &[u32]) {
         if indices.is_empty() {
             return;
         }
-        let mut entries = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.write();
         for index in indices {
             entries.remove(index);
         }
     }
 
     pub(super) fn remove_peer(&self, peer: &TunnelPeer) {
-        let mut entries = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.write();
         entries.retain(|_, indexed| indexed.peer.key != peer.key);
     }
 }

@@ -1,6 +1,5 @@
 //! Detects suspends of the machine and clones of the virtual machine. Both make sessions unusable.
 
-use std::fmt;
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -21,21 +20,14 @@ const CLONE_MESSAGE: &str = "random: crng reseeded due to virtual machine fork";
 const MIN_SUSPEND: Duration = Duration::from_secs(1);
 
 /// An event after which existing sessions must not be used.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub(super) enum Interruption {
     /// The virtual machine was restored from a snapshot. Another copy of it may be running.
+    #[display("this virtual machine was restored from a snapshot")]
     Cloned,
     /// The machine was suspended for this time.
+    #[display("the machine was suspended for {_0:.0?}")]
     Suspended(Duration),
-}
-
-impl fmt::Display for Interruption {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Cloned => f.write_str("this virtual machine was restored from a snapshot"),
-            Self::Suspended(time) => write!(f, "the machine was suspended for {time:.0?}"),
-        }
-    }
 }
 
 /// Detects interruptions.

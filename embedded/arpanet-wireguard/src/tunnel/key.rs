@@ -10,7 +10,8 @@ use zeroize::Zeroizing;
 use arpanet_core::{Error, ErrorKind, Result};
 
 /// The public key of a peer, which identifies it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(derive_more::Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[debug("PublicKey({self})")]
 pub struct PublicKey([u8; 32]);
 
 impl PublicKey {
@@ -33,14 +34,9 @@ impl fmt::Display for PublicKey {
     }
 }
 
-impl fmt::Debug for PublicKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PublicKey({self})")
-    }
-}
-
 /// The private key of the local node. It is not printed, and wiped when dropped.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("PrivateKey(secret)")]
 pub struct PrivateKey(StaticSecret);
 
 impl PrivateKey {
@@ -77,11 +73,5 @@ impl PrivateKey {
         let shared = self.0.diffie_hellman(&(*public.as_bytes()).into());
         let is_valid = shared.was_contributory();
         is_valid.then(|| shared.to_bytes().into())
-    }
-}
-
-impl fmt::Debug for PrivateKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PrivateKey(secret)")
     }
 }

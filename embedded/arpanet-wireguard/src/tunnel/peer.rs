@@ -2,9 +2,11 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::clock::BootInstant;
 use super::protocol::{
@@ -71,15 +73,11 @@ impl TunnelPeer {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, PeerHandshakes> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn send_path(&self) -> SendPath {
-        let send_path = self
-            .send_path
-            .read()
-            .unwrap_or_else(PoisonError::into_inner);
-        send_path.clone()
+        self.send_path.read().clone()
     }
 
     /// Updates the endpoint or the session. The unused parameter proves that the caller holds the lock.
@@ -88,12 +86,7 @@ impl TunnelPeer {
         _: &mut PeerHandshakes,
         change: impl FnOnce(&mut SendPath),
     ) {
-        change(
-            &mut self
-                .send_path
-                .write()
-                .unwrap_or_else(PoisonError::into_inner),
-        );
+        change(&mut self.send_path.write());
     }
 
     pub(super) fn status(&self, now: BootInstant) -> TunnelPeerStatus {

@@ -35,7 +35,7 @@ fn two_nodes(now: BootInstant) -> (TestSide, TestSide) {
 fn initiate(node: &TestSide, index: u32, is_retry: bool, now: BootInstant) -> (Vec<u8>, Vec<u32>) {
     let mut state = node.peer.lock();
     // The wall clock stands still.
-    let mut timestamps = node.timestamps.lock().unwrap();
+    let mut timestamps = node.timestamps.lock();
     let timestamp = timestamps.next(SystemTime::UNIX_EPOCH, now);
     let (initiation, message) =
         Initiation::create(&node.key, &node.peer.key, index, timestamp).unwrap();

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -67,10 +67,7 @@ impl SavedTunnel {
             }
         });
         let peers = peers.collect();
-        let timestamps = engine
-            .timestamps
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let timestamps = engine.timestamps.lock();
         Self {
             private_key: *engine.key.to_bytes(),
             timestamps: timestamps.clone(),
@@ -84,10 +81,7 @@ impl SavedTunnel {
 
     /// Adds the peers to a new engine with this key, and starts their handshakes.
     pub(super) fn restore(self, engine: &TunnelEngine) {
-        *engine
-            .timestamps
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = self.timestamps.clone();
+        *engine.timestamps.lock() = self.timestamps.clone();
         for saved in &self.peers {
             let key = PublicKey::from_bytes(saved.key);
             engine.set_peer(PeerConfig::new(

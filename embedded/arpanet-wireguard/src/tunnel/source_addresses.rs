@@ -7,7 +7,6 @@ use std::collections::HashMap;
 use std::io::IoSlice;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6, UdpSocket};
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::sync::{PoisonError, RwLock, RwLockWriteGuard};
 
 use arpanet_util::dual_stack::canonical;
 use nix::errno::Errno;
@@ -15,6 +14,7 @@ use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, RecvMsg, SockaddrStorage, sendmsg, setsockopt,
     sockopt,
 };
+use parking_lot::RwLock;
 
 /// Limits the memory that forged senders can use. A full table is cleared, and the next datagrams of peers refill it.
 const MAX_PEERS: usize = 16_384;
@@ -57,7 +57,7 @@ impl SourceAddresses {
         if let Some(local) = destination.filter(|ip| !ip.is_multicast())
             && self.source_for(from) != Some(local)
         {
-            let mut by_peer = self.write();
+            let mut by_peer = self.by_peer.write();
             if by_peer.len() >= MAX_PEERS {
                 by_peer.clear();
             }
@@ -98,7 +98,7 @@ impl SourceAddresses {
             };
             match result {
                 // The host no longer has the address, or a route from it.
-                Err(Errno::EINVAL | Errno::ENETUNREACH) => self.write().remove(&to),
+                Err(Errno::EINVAL | Errno::ENETUNREACH) => self.by_peer.write().remove(&to),
                 result => return result,
             };
         }
@@ -109,12 +109,8 @@ impl SourceAddresses {
         let IpAddr::V6(_) = peer.ip() else {
             return None;
         };
-        let by_peer = self.by_peer.read().unwrap_or_else(PoisonError::into_inner);
+        let by_peer = self.by_peer.read();
         by_peer.get(&peer).copied().or(self.advertised)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, HashMap<SocketAddr, Ipv6Addr>> {
-        self.by_peer.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

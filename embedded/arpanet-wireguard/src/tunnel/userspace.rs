@@ -6,11 +6,13 @@ use std::net::{Ipv6Addr, UdpSocket};
 use std::num::NonZero;
 use std::os::fd::AsFd;
 use std::panic::{RefUnwindSafe, UnwindSafe};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::Namespace;
+use derive_setters::Setters;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::clock::BootInstant;
@@ -44,7 +46,8 @@ pub fn tunnel_mtu(underlay: u16) -> u16 {
 }
 
 /// Configuration of a [`UserspaceTunnel`].
-#[derive(Debug)]
+#[derive(Debug, Setters)]
+#[setters(generate = false)]
 #[non_exhaustive]
 pub struct UserspaceTunnelConfig {
     /// The node's key. The caller decides whether it is reused.
@@ -54,6 +57,7 @@ pub struct UserspaceTunnelConfig {
     /// Network namespace of the TUN device.
     pub namespace: Namespace,
     /// Name of the TUN device, at most 15 bytes. Default: `wg0`.
+    #[setters(generate, into)]
     pub device: String,
     /// MTU of the TUN device, 576 to 2,048 bytes. Default: 1,420.
     pub mtu: u16,
@@ -111,13 +115,6 @@ impl UserspaceTunnelConfig {
     #[must_use]
     pub const fn mtu(mut self, mtu: u16) -> Self {
         self.mtu = mtu;
-        self
-    }
-
-    /// Sets the name of the device.
-    #[must_use]
-    pub fn device(mut self, name: impl Into<String>) -> Self {
-        self.device = name.into();
         self
     }
 }
@@ -229,8 +226,7 @@ impl UserspaceTunnel {
 
     /// Leaves the state to the next process if the store is kept. Otherwise, removes the device and the sockets from the store.
     fn hand_over(&self) {
-        let guards =
-            std::mem::take(&mut *self.guards.lock().unwrap_or_else(PoisonError::into_inner));
+        let guards = std::mem::take(&mut *self.guards.lock());
         if guards.is_empty() || !self.store.is_kept() {
             return;
         }
@@ -261,10 +257,7 @@ impl UserspaceTunnel {
                 Error::new(ErrorKind::Exhausted, "can't create a thread for the tunnel")
                     .with_source(error)
             })?;
-        self.threads
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(thread);
+        self.threads.lock().push(thread);
         Ok(())
     }
 
@@ -322,7 +315,7 @@ impl Tunnel for UserspaceTunnel {
 
     fn stop(&self) -> Result<()> {
         self.engine.stop();
-        let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut threads = self.threads.lock();
         let mut first_error = None;
         for thread in threads.drain(..) {
             match thread.join() {

@@ -3,12 +3,12 @@
 mod device;
 mod peer_table;
 
-use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime};
 
 use arpanet_core::{ErrorKind, Result};
 use arpanet_netlink::{DeviceChange, Namespace, WireGuard, WireGuardPeer};
+use derive_setters::Setters;
 
 pub use self::device::kernel_has_wireguard;
 pub(crate) use self::device::{is_kernel_device, remove_kernel_device};
@@ -17,7 +17,8 @@ use super::engine::stopped_error;
 use super::{PeerConfig, PrivateKey, PublicKey, Tunnel, TunnelPeerStatus};
 
 /// Configuration of a [`KernelTunnel`].
-#[derive(Debug)]
+#[derive(Debug, Setters)]
+#[setters(generate = false)]
 #[non_exhaustive]
 pub struct KernelTunnelConfig {
     /// Network namespace of the UDP socket.
@@ -31,6 +32,7 @@ pub struct KernelTunnelConfig {
     /// Firewall mark (SO_MARK) of the packets on the underlay.
     pub fwmark: u32,
     /// Name of the device, at most 15 bytes. Default: `wg0`.
+    #[setters(generate, into)]
     pub device: String,
     /// MTU of the device, in bytes. Default: 1,420.
     pub mtu: u16,
@@ -64,21 +66,17 @@ impl KernelTunnelConfig {
         self.mtu = mtu;
         self
     }
-
-    /// Sets the name of the device.
-    #[must_use]
-    pub fn device(mut self, name: impl Into<String>) -> Self {
-        self.device = name.into();
-        self
-    }
 }
 
 /// WireGuard in the kernel. Dropping it does not stop the device: its sessions continue, and the next launch adopts them.
+#[derive(derive_more::Debug)]
 pub struct KernelTunnel {
+    #[debug(skip)]
     wireguard: WireGuard,
     device: String,
     public_key: PublicKey,
     /// `None` after the tunnel has been stopped.
+    #[debug(skip)]
     peer_table: Mutex<Option<PeerTable>>,
 }
 
@@ -198,14 +196,5 @@ impl Tunnel for KernelTunnel {
             }
         }
         Ok(())
-    }
-}
-
-impl fmt::Debug for KernelTunnel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KernelTunnel")
-            .field("device", &self.device)
-            .field("public_key", &self.public_key)
-            .finish_non_exhaustive()
     }
 }

@@ -1,10 +1,9 @@
 //! The keys of a session, and encryption of packets with them (section 5.4.6 of the paper).
 
-use std::fmt;
 use std::hint::black_box;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::error::Unspecified;
 use serde::{Deserialize, Serialize};
@@ -21,6 +20,8 @@ use super::{
 
 /// The keys and counters of a session. Any number of threads can use them at the same time. They are wiped when the last
 /// reference is dropped.
+#[derive(derive_more::Debug)]
+#[debug("Keypair {{ index: {local_index}, initiator: {is_initiator}, .. }}")]
 pub(in super::super) struct Keypair {
     /// Index by which the peer addresses the session.
     pub(in super::super) local_index: u32,
@@ -75,10 +76,7 @@ impl Keypair {
 
     /// Returns what another process needs to receive the further packets of this session.
     pub(in super::super) fn save(&self) -> SavedSession {
-        let window = self
-            .replay_window
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let window = self.replay_window.lock();
         SavedSession {
             local_index: self.local_index,
             created_at: self.created_at,
@@ -188,20 +186,8 @@ impl Keypair {
 
     /// Removes packets whose counters have been received before.
     pub(in super::super) fn remove_replays<T>(&self, opened: &mut Vec<(u64, T)>) {
-        let mut window = self
-            .replay_window
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut window = self.replay_window.lock();
         opened.retain(|(counter, _)| window.accept(*counter));
-    }
-}
-
-impl fmt::Debug for Keypair {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Keypair")
-            .field("index", &self.local_index)
-            .field("initiator", &self.is_initiator)
-            .finish_non_exhaustive()
     }
 }
 

@@ -1,6 +1,5 @@
 //! Network namespaces, identified by file descriptors.
 
-use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -31,7 +30,8 @@ const THREAD_NAMESPACE: &str = "/proc/thread-self/ns/net";
 /// assert!(Namespace::open("/nonexistent").is_err());
 /// # Ok::<(), arpanet_core::Error>(())
 /// ```
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Namespace(net:[{}])", id.1)]
 pub struct Namespace {
     fd: Arc<OwnedFd>,
     /// Device and inode of the namespace's file, which identify it.
@@ -201,12 +201,6 @@ impl Namespace {
 impl AsFd for Namespace {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_fd()
-    }
-}
-
-impl fmt::Debug for Namespace {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Namespace(net:[{}])", self.id.1)
     }
 }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::Ipv4Addr;
 
 use arpanet_core::Result;
+use derive_setters::Setters;
 use ipnet::Ipv4Net;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol,
@@ -36,7 +37,8 @@ const PROTOCOL_STATIC: u8 = 4;
 /// let route = Route::new("10.1.0.9/32".parse().unwrap()).link("wg0").source("10.254.0.1".parse().unwrap());
 /// assert_eq!(route.to_string(), "10.1.0.9/32 dev wg0 table 254 scope link src 10.254.0.1");
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Setters)]
+#[setters(generate = false, strip_option)]
 #[non_exhaustive]
 pub struct Route {
     /// The destination network.
@@ -47,7 +49,8 @@ pub struct Route {
     pub kind: RouteKind,
     /// The next hop.
     pub via: Option<Ipv4Addr>,
-    /// The name of the outgoing link.
+    /// The name of the outgoing link. Without a next hop, destinations are directly on the link.
+    #[setters(generate, into)]
     pub link: Option<String>,
     /// The source address of packets that have none yet.
     pub source: Option<Ipv4Addr>,
@@ -116,13 +119,6 @@ impl Route {
             onlink: false,
             protocol: PROTOCOL_STATIC,
         }
-    }
-
-    /// Sets the outgoing link. Without a next hop, destinations are directly on the link.
-    #[must_use]
-    pub fn link(mut self, link: impl Into<String>) -> Self {
-        self.link = Some(link.into());
-        self
     }
 
     /// Sets the next hop.

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use arpanet_core::Result;
+use derive_setters::Setters;
 use ipnet::Ipv4Net;
 use rtnetlink::packet_core::NLM_F_CREATE;
 use rtnetlink::packet_route::route::RouteProtocol;
@@ -22,7 +23,8 @@ use crate::error::{IoContext, system_error};
 /// let rule = Rule::new(500, RuleAction::Lookup(TABLE_LOCAL)).to("10.255.0.1/32".parse().unwrap()).iif("lo");
 /// assert_eq!(rule.to_string(), "500: from all to 10.255.0.1/32 iif lo lookup 255");
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Setters)]
+#[setters(generate = false, strip_option)]
 #[non_exhaustive]
 pub struct Rule {
     /// The position among all rules: the lowest number is evaluated first.
@@ -32,8 +34,10 @@ pub struct Rule {
     /// The packet's destination network.
     pub to: Option<Ipv4Net>,
     /// The incoming link; `lo` for packets that this host sends.
+    #[setters(generate, into)]
     pub iif: Option<String>,
     /// The link that the sending socket is bound to.
+    #[setters(generate, into)]
     pub oif: Option<String>,
     /// The range of user ids that sent the packet, inclusive.
     pub uids: Option<(u32, u32)>,
@@ -127,20 +131,6 @@ impl Rule {
     #[must_use]
     pub const fn to(mut self, destination: Ipv4Net) -> Self {
         self.to = Some(destination);
-        self
-    }
-
-    /// Matches packets from this incoming link only; `lo` for packets that this host sends.
-    #[must_use]
-    pub fn iif(mut self, link: impl Into<String>) -> Self {
-        self.iif = Some(link.into());
-        self
-    }
-
-    /// Matches packets of sockets that are bound to this link only.
-    #[must_use]
-    pub fn oif(mut self, link: impl Into<String>) -> Self {
-        self.oif = Some(link.into());
         self
     }
 

@@ -1,6 +1,5 @@
 //! The changes that an undo log can apply.
 
-use std::fmt;
 use std::path::PathBuf;
 
 use ipnet::Ipv4Net;
@@ -9,20 +8,25 @@ use serde::{Deserialize, Serialize};
 use crate::{MacAddr, Route, Rule};
 
 /// A change to the host's network. A reboot reverts it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[non_exhaustive]
 pub enum RecordedChange {
     /// Adds a routing rule. Undone by deleting it.
+    #[display("the rule \"{_0}\"")]
     AddRule(Rule),
     /// Declares that the log covers all rules that equal this one except for a narrower destination. Each of them can then be
     /// [added](Self::AddRule) without writing to disk. Undone by deleting all such rules.
+    #[display("the rules within \"{_0}\"")]
     DeclareRulesWithin(Rule),
     /// Adds a route. Fails if it would replace another one. Undone by deleting it.
+    #[display("the route \"{_0}\"")]
     AddRoute(Route),
     /// Creates a NOARP veth pair between the host and a pinned namespace. Undone by deleting it.
+    #[display("the link {}", _0.name)]
     AddVeth(VethPair),
     /// Adds an address to a link. Undone by removing it.
+    #[display("the address {address} on {link}")]
     AddAddress {
         /// The link's name.
         link: String,
@@ -30,6 +34,7 @@ pub enum RecordedChange {
         address: Ipv4Net,
     },
     /// Creates a network namespace and pins it. Undone by deleting its links and unpinning it.
+    #[display("the namespace at {}", path.display())]
     PinNamespace {
         /// The path at which it is pinned.
         path: PathBuf,
@@ -79,19 +84,6 @@ impl RecordedChange {
         match (self, other) {
             (Self::DeclareRulesWithin(all), Self::AddRule(rule)) => is_within(all, rule),
             _ => self == other,
-        }
-    }
-}
-
-impl fmt::Display for RecordedChange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::AddRule(rule) => write!(f, "the rule \"{rule}\""),
-            Self::DeclareRulesWithin(rule) => write!(f, "the rules within \"{rule}\""),
-            Self::AddRoute(route) => write!(f, "the route \"{route}\""),
-            Self::AddVeth(pair) => write!(f, "the link {}", pair.name),
-            Self::AddAddress { link, address } => write!(f, "the address {address} on {link}"),
-            Self::PinNamespace { path } => write!(f, "the namespace at {}", path.display()),
         }
     }
 }

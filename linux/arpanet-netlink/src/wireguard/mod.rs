@@ -3,7 +3,6 @@
 mod generic_netlink;
 mod message;
 
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -22,7 +21,8 @@ use crate::error::{backend_error, system_error};
 const MAX_READS: usize = 8;
 
 /// A private key. It is hidden in `Debug` output and zeroed when dropped.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(derive_more::Debug, Clone, PartialEq, Eq)]
+#[debug("WireGuardPrivateKey(secret)")]
 pub struct WireGuardPrivateKey(Zeroizing<[u8; 32]>);
 
 impl WireGuardPrivateKey {
@@ -36,12 +36,6 @@ impl WireGuardPrivateKey {
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
-    }
-}
-
-impl fmt::Debug for WireGuardPrivateKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WireGuardPrivateKey(secret)")
     }
 }
 

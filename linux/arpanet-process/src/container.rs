@@ -1,11 +1,12 @@
 //! A container of the runtime.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use arpanet_core::runtime::Container;
 use arpanet_core::watch::WatchHub;
 use arpanet_core::{ContainerName, Result};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
@@ -97,7 +98,7 @@ impl ManagedContainer {
 
     /// Sets or removes a label, and saves the labels. The caller must have locked the container.
     pub(crate) async fn set_label(&self, label: &str, value: Option<String>) -> Result<()> {
-        let mut labels = self.labels().clone();
+        let mut labels = self.labels.lock().clone();
         let previous = match value.clone() {
             Some(value) => labels.insert(label.to_owned(), value),
             None => labels.remove(label),
@@ -107,14 +108,10 @@ impl ManagedContainer {
             self.state_dir
                 .run_blocking(move |state_dir| state_dir.write_labels(&saved))
                 .await?;
-            *self.labels() = labels;
+            *self.labels.lock() = labels;
             self.publish();
         }
         Ok(())
-    }
-
-    fn labels(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        self.labels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Notifies watches and readers of the log that the container was removed.
@@ -134,7 +131,7 @@ impl ManagedContainer {
 
     fn snapshot_with(&self, status: &ContainerStatus) -> Container {
         let mut spec = self.spec_file.spec.clone();
-        spec.labels = self.labels().clone();
+        spec.labels = self.labels.lock().clone();
         let SpecFile { id, created, .. } = &self.spec_file;
         Container::new(self.name.clone(), id.clone(), spec, *created)
             .state(status.state)
@@ -143,7 +140,6 @@ impl ManagedContainer {
 
     /// Replaces the task that receives the status from the shim, and aborts the previous one.
     pub(crate) fn set_status_watcher(&self, task: Option<JoinHandle<()>>) {
-        let watcher = self.status_watcher.lock();
-        *watcher.unwrap_or_else(PoisonError::into_inner) = task.map(AbortOnDropHandle::new);
+        *self.status_watcher.lock() = task.map(AbortOnDropHandle::new);
     }
 }

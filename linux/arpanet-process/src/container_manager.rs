@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use arpanet_core::blocking::run_blocking;
@@ -18,6 +18,7 @@ use arpanet_util::keyed_mutex::KeyedMutex;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::Signal;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::config::ProcessConfig;
@@ -57,7 +58,7 @@ pub(crate) struct ContainerManager {
     pub(crate) container_locks: KeyedMutex,
     pub(crate) hub: ContainerHub,
     /// `None` after [`close`](Self::close).
-    lock: Mutex<Option<Flock<File>>>,
+    directory_lock: Mutex<Option<Flock<File>>>,
 }
 
 impl Drop for ContainerManager {
@@ -84,7 +85,7 @@ impl ContainerManager {
             containers: Mutex::new(containers),
             container_locks: KeyedMutex::default(),
             hub,
-            lock: Mutex::new(Some(lock)),
+            directory_lock: Mutex::new(Some(lock)),
         });
         let adoptions: Vec<_> = manager
             .list()
@@ -99,29 +100,19 @@ impl ContainerManager {
 
     /// Leaves the containers and the state directory to the next manager.
     pub(crate) fn close(&self) {
-        for container in std::mem::take(&mut *self.containers()).values() {
+        for container in std::mem::take(&mut *self.containers.lock()).values() {
             container.set_status_watcher(None);
         }
         self.hub.close();
-        self.directory_lock().take();
-    }
-
-    fn directory_lock(&self) -> MutexGuard<'_, Option<Flock<File>>> {
-        self.lock.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn containers(&self) -> MutexGuard<'_, BTreeMap<ContainerName, Arc<ManagedContainer>>> {
-        self.containers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.directory_lock.lock().take();
     }
 
     pub(crate) fn list(&self) -> Vec<Arc<ManagedContainer>> {
-        self.containers().values().cloned().collect()
+        self.containers.lock().values().cloned().collect()
     }
 
     pub(crate) fn container(&self, name: &ContainerName) -> Result<Arc<ManagedContainer>> {
-        self.containers().get(name).cloned().ok_or_else(|| {
+        self.containers.lock().get(name).cloned().ok_or_else(|| {
             backend_error(ErrorKind::NotFound, format!("there is no container {name}"))
         })
     }
@@ -132,11 +123,11 @@ impl ContainerManager {
         name: ContainerName,
         spec: ContainerSpec,
     ) -> Result<Container> {
-        if self.directory_lock().is_none() {
+        if self.directory_lock.lock().is_none() {
             let message = "the runtime has been closed".to_owned();
             return Err(backend_error(ErrorKind::Unavailable, message));
         }
-        let existing = self.containers().get(&name).cloned();
+        let existing = self.containers.lock().get(&name).cloned();
         if let Some(existing) = existing {
             if existing.spec_file.spec != spec {
                 let message = format!("there is a container {name} with another spec");
@@ -149,7 +140,8 @@ impl ContainerManager {
             return Ok(existing.snapshot());
         }
         let container = self.create_state_dir(name.clone(), spec).await?;
-        self.containers()
+        self.containers
+            .lock()
             .insert(name.clone(), Arc::clone(&container));
         if let Err(error) = self.ensure_shim(&container).await {
             if let Err(error) = self.delete(&container).await {
@@ -319,7 +311,7 @@ impl ContainerManager {
                 .map_err(|error| file_error("cannot be removed", state_dir.path(), error))
         });
         renamed.await?;
-        self.containers().remove(name);
+        self.containers.lock().remove(name);
         container.mark_removed();
         run_blocking(move || {
             ignore_missing(fs::remove_dir_all(&removed_dir))

@@ -6,7 +6,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread;
 
 use arpanet_core::runtime::{ContainerSpec, ExecSpec, OutputStream};
@@ -15,6 +15,7 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{SigHandler, Signal, kill, killpg};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::{Pid, setsid};
+use parking_lot::Mutex;
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
@@ -27,17 +28,13 @@ use crate::status::KILLED_EXIT_CODE;
 pub(super) struct ChildProcess(Arc<Mutex<Option<Pid>>>);
 
 impl ChildProcess {
-    fn lock_pid(&self) -> MutexGuard<'_, Option<Pid>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn pid(&self) -> Option<i32> {
-        self.lock_pid().map(Pid::as_raw)
+        self.0.lock().map(Pid::as_raw)
     }
 
     /// Kills the process if it still runs.
     pub(super) fn kill(&self) {
-        if let Some(pid) = *self.lock_pid() {
+        if let Some(pid) = *self.0.lock() {
             // Fails if it has just exited.
             let _ = kill(pid, Signal::SIGKILL);
         }
@@ -45,7 +42,7 @@ impl ChildProcess {
 
     /// Kills the process and all its children that have not left its session.
     pub(super) fn kill_session(&self) {
-        if let Some(pid) = *self.lock_pid() {
+        if let Some(pid) = *self.0.lock() {
             let _ = killpg(pid, Signal::SIGKILL);
         }
     }
@@ -97,7 +94,7 @@ pub(super) fn spawn(
         while waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) == Err(Errno::EINTR)
         {
         }
-        let mut lock = process.lock_pid();
+        let mut lock = process.0.lock();
         *lock = None;
         let code = child.wait().map_or(KILLED_EXIT_CODE, shell_exit_code);
         drop(lock);

@@ -3,12 +3,13 @@
 //! [`Supervisor`] handles commands of connections, events of the init process, and timeouts.
 
 use std::io::Write;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use arpanet_core::ErrorKind;
 use arpanet_core::runtime::{ContainerState, RestartPolicy};
 use arpanet_core::task::spawn_boxed;
+use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -330,7 +331,7 @@ pub(super) fn copy_to_log(
         spawn_boxed(async move {
             let mut bytes = vec![0; 64 << 10];
             while let Ok(length @ 1..) = output.read(&mut bytes).await {
-                let mut log = log.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut log = log.lock();
                 log.append(stream, &bytes[..length], SystemTime::now());
                 appends.send_modify(|count| *count += 1);
             }

@@ -5,10 +5,12 @@ use std::path::PathBuf;
 
 use arpanet_core::AppNet;
 use arpanet_core::addr::UNDERLAY_PORT;
+use derive_setters::Setters;
 use serde::{Deserialize, Serialize};
 
 /// Configuration of a host's router.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[setters(generate = false)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct RouterConfig {
@@ -16,6 +18,7 @@ pub struct RouterConfig {
     pub undo_log: PathBuf,
     /// Where the router's network namespace is pinned. Default: `/run/arpanet2/router`.
     #[serde(default = "pin")]
+    #[setters(generate, into)]
     pub pin: PathBuf,
     /// Port on the underlay for join connections (TCP) and for gossip or the tunnel (UDP). Packets from it never take the
     /// overlay. Default: 51820.
@@ -26,9 +29,11 @@ pub struct RouterConfig {
     pub tunnel_port: Option<u16>,
     /// Application networks that must not overlap with the host's own addresses and routes. Preflight checks them.
     #[serde(default)]
+    #[setters(generate)]
     pub networks: Vec<AppNet>,
     /// DNS servers of the host. Preflight checks them, and the overlay never claims their addresses.
     #[serde(default)]
+    #[setters(generate)]
     pub resolvers: Vec<IpAddr>,
     /// Whether all users of the host can reach the cluster's Docker and Consul APIs. By default, only root can.
     #[serde(default)]
@@ -63,31 +68,10 @@ impl RouterConfig {
         }
     }
 
-    /// Sets the path at which the namespace is pinned.
-    #[must_use]
-    pub fn pin(mut self, path: impl Into<PathBuf>) -> Self {
-        self.pin = path.into();
-        self
-    }
-
     /// Sets the port on the underlay.
     #[must_use]
     pub const fn port(mut self, port: u16) -> Self {
         self.port = port;
-        self
-    }
-
-    /// Sets the application networks that preflight checks.
-    #[must_use]
-    pub fn networks(mut self, networks: Vec<AppNet>) -> Self {
-        self.networks = networks;
-        self
-    }
-
-    /// Sets the host's DNS servers, which preflight checks.
-    #[must_use]
-    pub fn resolvers(mut self, resolvers: Vec<IpAddr>) -> Self {
-        self.resolvers = resolvers;
         self
     }
 

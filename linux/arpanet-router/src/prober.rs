@@ -3,7 +3,6 @@
 //! The connections come from the router's namespace. Every attached container accepts them, and no routes of the host
 //! interfere.
 
-use std::fmt;
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::time::Duration;
@@ -27,14 +26,10 @@ use tokio::time::timeout;
 const BODY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A [`Prober`] that connects from 169.254.1.1 in the router's namespace.
+#[derive(derive_more::Debug)]
 pub struct RouterProber {
+    #[debug(skip)]
     router_namespace: Box<dyn Fn() -> BoxFuture<'static, Result<Namespace>> + Send + Sync>,
-}
-
-impl fmt::Debug for RouterProber {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RouterProber").finish_non_exhaustive()
-    }
 }
 
 impl RouterProber {

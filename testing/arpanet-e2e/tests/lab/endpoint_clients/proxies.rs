@@ -116,7 +116,8 @@ fn loses_no_request(compose: Compose) {
     load.expect_no_failure("the unhealthy replica");
 
     // This client stands for a proxy that needs 8 s to notice a withdrawal.
-    let requests = "for i in 1 2 3 4 5 6 7 8; do wget -qO- site-web-3/cgi-bin/page; sleep 0.5; done";
+    let requests =
+        "for i in 1 2 3 4 5 6 7 8; do wget -qO- site-web-3/cgi-bin/page; sleep 0.5; done";
     project.run(
         "node3",
         &format!("docker stop site-web-3 & docker exec site-web-1 sh -ec '{requests}' && wait $!"),

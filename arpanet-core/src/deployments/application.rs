@@ -274,6 +274,7 @@ impl ServiceContainer {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Cause {
+    // Programs can cast a variant to a number, so released variants keep theirs.
     /// Its node is down, and a deputy is about to take it over.
     #[display("{}", reason::AWAITS_FAILOVER)]
     AwaitsFailover,
@@ -300,7 +301,7 @@ pub enum Cause {
     NotSpread,
     /// The replica should run, and no node has a container for it. Its node is the one whose client has deployed the service.
     #[display("is missing")]
-    Missing,
+    Missing = 9,
     /// It should run, and a command on its engine's own socket has stopped it.
     #[display("was stopped outside of the cluster endpoint")]
     StoppedOutside,
@@ -313,7 +314,7 @@ pub enum Cause {
     /// A cause of a later version.
     #[serde(other)]
     #[display("has failed")]
-    Unknown,
+    Unknown = 8,
 }
 
 /// The [reasons](ServiceContainer::reason) that belong to a [`Cause`]. Programs should compare that instead.

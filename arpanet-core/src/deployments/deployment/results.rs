@@ -118,6 +118,7 @@ pub struct PlannedChange {
 #[display(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum ChangeKind {
+    // Programs can cast a variant to a number, so released variants keep theirs.
     /// A further replica starts.
     Create,
     /// A new container starts, and its predecessor stops after its last request.
@@ -127,14 +128,14 @@ pub enum ChangeKind {
     /// A stopped replica starts.
     Start,
     /// A replica stops after its last request, and stays.
-    Stop,
+    Stop = 6,
     /// A replica stops after its last request, and starts again.
-    Restart,
+    Restart = 7,
     /// A replica is removed after its last request.
-    Remove,
+    Remove = 4,
     /// A change of a later version.
     #[serde(other)]
-    Unknown,
+    Unknown = 5,
 }
 
 /// The progress of an `apply`. A comparison ignores the time.

@@ -1,7 +1,6 @@
 //! Creates a node from its backends: overlay, discovery, runtime, DNS and their subsystems.
 
 mod calls;
-mod concurrent;
 mod deployments;
 mod recent_links;
 pub(crate) mod settings;
@@ -21,7 +20,6 @@ use arpanet_process::ProcessRuntime;
 use arpanet_util::dual_stack;
 
 use self::calls::CallServer;
-use self::concurrent::Concurrent;
 use self::recent_links::RecentLinks;
 use self::settings::ResolvedSettings;
 use crate::backends::address_families::FamilyTable;
@@ -155,7 +153,6 @@ impl NodeParts {
             .subsystem(Arc::clone(&certificates) as _)
             .subsystem(with_tasks(Arc::new(CallServer(calls))));
         let (mut docker_networks, mut endpoint) = (None, None);
-        let mut sequences: Vec<Vec<Arc<dyn Subsystem>>> = Vec::new();
         if let Some(docker) = &settings.docker {
             let driver = Arc::new(NetworkDriverSubsystem::new(
                 paths,
@@ -185,26 +182,26 @@ impl NodeParts {
                 docker.has_plaintext_api,
             );
             // An engine that starts its containers through the driver must find the endpoint's socket.
-            let subsystem = Arc::clone(endpoint.insert(Arc::new(subsystem)));
-            sequences.push(vec![subsystem, Arc::clone(&driver) as _]);
-            sequences.push(vec![Arc::new(api)]);
+            cluster = cluster
+                .subsystem(Arc::clone(endpoint.insert(Arc::new(subsystem))) as _)
+                .subsystem(Arc::clone(&driver) as _)
+                .subsystem(Arc::new(api));
             docker_networks = Some(driver);
         } else {
-            sequences.push(vec![with_tasks(Arc::new(ApplicationObserver))]);
+            cluster = cluster.subsystem(with_tasks(Arc::new(ApplicationObserver)));
         }
         let resources = ResourceReporter {
             state_dir: paths.state_dir().to_owned(),
             engine: settings.runtime.engine().cloned(),
         };
-        if let Some(search) = &peer_search {
-            sequences.push(vec![Arc::clone(search) as _]);
-        }
-        let cluster = cluster
-            .subsystem(Arc::new(Concurrent(sequences)))
-            .subsystem(with_tasks(Arc::new(resources)));
-        let custom = layers.subsystems.iter().cloned();
+        let others = peer_search
+            .iter()
+            .map(|search| Arc::clone(search) as Arc<dyn Subsystem>);
+        let others = others
+            .chain([with_tasks(Arc::new(resources))])
+            .chain(layers.subsystems.clone());
         Ok(Self {
-            cluster: custom.fold(cluster, ClusterBuilder::subsystem).build()?,
+            cluster: others.fold(cluster, ClusterBuilder::subsystem).build()?,
             descriptors,
             dns,
             host_network,

@@ -1,5 +1,5 @@
 //! The names of earlier releases, as hidden and deprecated aliases.
-//! `docs/reference/first-release.md` lists what no alias can restore.
+//! `docs/upgrading.md` lists what no alias can restore.
 //!
 //! Each public module re-exports the module of the same name in this file.
 

@@ -1,4 +1,4 @@
-//! The messages of a call. `docs/protocols.md` in the repository specifies them.
+//! The messages of a call. `docs/protocols.md` in the repository describes their framing.
 
 use std::io;
 use std::net::Ipv4Addr;

@@ -29,13 +29,12 @@ impl Row {
             Some((name, reference)) => {
                 let ratio = Some(self.value / reference).filter(|it| it.is_finite());
                 format!(
-                    "{name} | {} | {:+.1} | {}",
+                    "{name} | {} | {}",
                     format_value(reference),
-                    self.value - reference,
                     ratio.map_or_else(String::new, |it| format!("{it:.2}"))
                 )
             }
-            None => "| | |".to_owned(),
+            None => "| |".to_owned(),
         };
         format!(
             "| {} | {} | {comparison} |\n",
@@ -49,7 +48,7 @@ impl Row {
 pub(crate) fn format_table(subject: &str, rows: &[Row], machine: &Machine, rounds: u16) -> String {
     let rows: String = rows.iter().map(Row::format).collect();
     format!(
-        "| | {subject} | compared with | its value | difference | ratio |\n| --- | ---: | --- | ---: | ---: | ---: |\n{rows}\n\
+        "| | {subject} | compared with | its value | ratio |\n| --- | ---: | --- | ---: | ---: |\n{rows}\n\
          Machine: {machine}. {rounds} rounds.\n"
     )
 }
@@ -61,13 +60,10 @@ mod tests {
     #[test]
     fn a_row_has_the_median_and_its_comparison() {
         let row = Row::new("ps, ms", &[90.0, 30.0, 20.0]);
-        assert_eq!(row.format(), "| ps, ms | 30.0 | | | | |\n");
+        assert_eq!(row.format(), "| ps, ms | 30.0 | | | |\n");
         let row = row.compared_with("engine", 20.0);
-        assert_eq!(
-            row.format(),
-            "| ps, ms | 30.0 | engine | 20.0 | +10.0 | 1.50 |\n"
-        );
+        assert_eq!(row.format(), "| ps, ms | 30.0 | engine | 20.0 | 1.50 |\n");
         let row = Row::new("failures", &[0.0]).compared_with("Swarm", 0.0);
-        assert_eq!(row.format(), "| failures | 0 | Swarm | 0 | +0.0 |  |\n");
+        assert_eq!(row.format(), "| failures | 0 | Swarm | 0 |  |\n");
     }
 }

@@ -14,7 +14,7 @@ use crate::failure::{Failure, Outcome};
 use crate::lab_hosts::{HOST_COUNT, LabHosts, time};
 use crate::labs::{Labs, find_build, with_labs};
 use crate::page;
-use crate::report::median;
+use crate::report::{format_value, median};
 
 const EVENTS: usize = 20;
 const IDLE_TIME: Duration = Duration::from_secs(5);
@@ -331,8 +331,8 @@ pub(crate) async fn run(args: CostArgs) -> Result<()> {
     let mut table = format!("| | {} |\n", programs.format(" | "));
     table += &format!("| --- |{}\n", " ---: |".repeat(columns.len()));
     for (row, (name, _)) in columns[0].iter().enumerate() {
-        let values = columns.iter().map(|column| column[row].1);
-        table += &format!("| {name} | {:.2} |\n", values.format(" | "));
+        let values = columns.iter().map(|column| format_value(column[row].1));
+        table += &format!("| {name} | {} |\n", values.format(" | "));
     }
     page::print_and_replace_section(args.page.as_deref(), "costs", &table)
 }

@@ -158,6 +158,7 @@ pub(crate) fn median(samples: &[f64]) -> f64 {
 
 /// Formats a value with three significant digits and with separators between thousands.
 pub(crate) fn format_value(value: f64) -> String {
+    let value = format!("{value:.2e}").parse().unwrap_or(value);
     let decimals = match value {
         0.0 | 99.95.. => 0,
         9.995.. => 1,
@@ -232,7 +233,7 @@ pub(crate) mod tests {
     #[test]
     fn formats_values_with_three_significant_digits() {
         let values = [0.0314, 0.9996, 4.318, 12.34, 99.96, 1234.5, 1_000_000.0];
-        let texts = ["0.031", "1.00", "4.32", "12.3", "100", "1,234", "1,000,000"];
+        let texts = ["0.031", "1.00", "4.32", "12.3", "100", "1,230", "1,000,000"];
         assert_eq!(values.map(format_value), texts);
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Each keeper has one or more [owners](Owner), and is removed when its last owner is released.
 //! Clients of the endpoint do not see keepers.
+//! While a keeper uses an image, `docker rmi` of that image fails on the engine's own socket.
 
 mod idle_program;
 

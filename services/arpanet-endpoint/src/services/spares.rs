@@ -3,6 +3,8 @@
 //! A prune on an engine's own socket cannot be refused, and removes each stopped container. The node then creates it again, with the
 //! same [key](AnyContainer::key) and another id. The files outside of its mounts and its log are lost. A [keeper](crate::keepers)
 //! has its images and its volumes meanwhile. The [`cause`] of a removal decides whether a restoration is wanted.
+//!
+//! `docker rm` on the engine's own socket ends the protection, unless a prune follows at once, or the container is moving with its volumes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,6 +5,9 @@
 //! ```
 //!
 //! The MAC belongs to one hop. Payloads authenticate themselves, so it covers only their length and their last bytes.
+//!
+//! Over IPv6, the header makes a packet of the full size too large, so it is sent in two fragments.
+//! If a network drops those, the overlay lowers the MTU of that path.
 
 use arpanet_core::NodeAddr;
 use arpanet_core::admission::Secret;

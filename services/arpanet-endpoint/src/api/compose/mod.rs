@@ -46,6 +46,7 @@ fn is_recreation(nodes: &Nodes, container: &dyn AnyContainer, client: Client) ->
         }
         Some(caller) if caller.kind.is_api() => false,
         // Without a trace id, the request of any client can be that step.
+        // If such a program is interrupted, a stop of the old container is therefore skipped until the new one counts as abandoned, for about 25 s.
         _ => known.place() == Place::Temporary && known.is_from_client() && !known.is_abandoned(),
     };
     let mut successors = nodes

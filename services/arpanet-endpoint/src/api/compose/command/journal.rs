@@ -220,6 +220,7 @@ impl Journal {
     }
 
     /// Whether the client has sent nothing for some time, and has no connection. A slow link or machine can delay it for long.
+    /// A client that stays connected counts as silent only after an hour without a request.
     pub(super) fn is_silent_for(&self, time: Duration) -> bool {
         self.is_idle_for(time) && (!self.is_connected() || self.is_idle_for(aside::MAX_AGE))
     }

@@ -41,6 +41,12 @@ pub(crate) enum Command {
     Server(JoinArgs),
     /// Join a cluster as a client, which cannot admit other nodes
     Client(JoinArgs),
+    /// Install this program on another host over SSH, and join that host to the cluster
+    ///
+    /// Works on a boot or server node. Uses ssh with your keys and configuration, and sudo on the host unless you log in as root. Copies the
+    /// program to /usr/local/bin, checks the host, and joins it with a token for one use. After a failure, the host is as it was before. A
+    /// host that is already a member stays as it is.
+    AddHost(commands::add_host::AddHostArgs),
     /// Join the cluster again after this node was removed from it
     ///
     /// Needs the password. The node keeps its address and name, and its containers keep running. The agent restarts.

@@ -1,9 +1,12 @@
 //! The global options, the settings of the host, and the client of its agent.
 
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use arpanet_client::NodeClient;
 use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_node::files::{create_dir, file_error};
 use arpanet_node::{HostConfig, Paths};
 use clap::Args;
 use serde::Serialize;
@@ -69,6 +72,20 @@ impl CommandContext {
 
     pub(crate) fn paths(&self) -> Paths {
         self.config.paths()
+    }
+
+    /// Waits until no other command holds the lock with this name. Only root can open its file, so other users cannot block a command.
+    pub(crate) fn lock(&self, name: &str) -> Result<File> {
+        let directory = self.paths().run_dir().to_owned();
+        create_dir(&directory, 0o700)?;
+        let path = directory.join(name);
+        File::options()
+            .append(true)
+            .create(true)
+            .mode(0o600)
+            .open(&path)
+            .and_then(|file| file.lock().map(|()| file))
+            .map_err(file_error("lock", &path))
     }
 
     /// Creates a client for the agent of this host.

@@ -19,6 +19,8 @@ const GROUPS: &[(&str, &[&str])] = &[
             "setup --dry-run",
             "boot 0.1",
             "boot 0.1 --password-file password",
+            "add-host root@192.168.8.121",
+            "add-host ops@node4 --role client --address 4.22",
             "server 0.2 0.1 192.168.8.120",
             "client 4.22 0.1 192.168.8.120",
             "token create",

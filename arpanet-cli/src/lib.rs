@@ -28,6 +28,7 @@ mod password_argument;
 #[cfg(test)]
 mod released;
 mod service;
+mod signals;
 mod units;
 
 use std::process::ExitCode;
@@ -115,6 +116,7 @@ fn dispatch(cli: Cli) -> Result<ExitCode> {
 async fn dispatch_async(context: &CommandContext, command: Command) -> Result<ExitCode> {
     match command {
         Command::Setup(args) => return commands::setup::run(context, &args).await,
+        Command::AddHost(args) => commands::add_host::run(context, args).await,
         Command::Stop => commands::stop::stop(context).await,
         Command::Reset { yes } => commands::stop::reset(context, yes).await,
         Command::Upgrade { file } => commands::upgrade::run(context, &file).await,

@@ -119,7 +119,8 @@ fn read_error(place: &str, source: std::io::Error) -> Error {
     usage_error(message, hint).with_source(source)
 }
 
-fn prompt(question: &str) -> Result<String> {
+/// Asks for a secret on the terminal, without showing it.
+pub(crate) fn prompt(question: &str) -> Result<String> {
     let terminal = Term::stderr();
     terminal
         .write_str(question)

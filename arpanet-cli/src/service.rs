@@ -30,7 +30,7 @@ const UNIT_FILE: &str = "/etc/systemd/system/arpanet2.service";
 /// The link that enables the service.
 const UNIT_LINK: &str = "/etc/systemd/system/multi-user.target.wants/arpanet2.service";
 const UNIT: &str = include_str!("../system/arpanet2.service");
-const PACKAGED_PROGRAM: &str = "/usr/bin/arpanet2";
+pub(crate) const PACKAGED_PROGRAM: &str = "/usr/bin/arpanet2";
 const BACKOFF_FILE: &str = "/etc/systemd/system/arpanet2.service.d/10-backoff.conf";
 /// Needs systemd 254. Older versions would warn about it.
 const BACKOFF: &str = "[Service]\nRestartSteps=5\nRestartMaxDelaySec=30\n";

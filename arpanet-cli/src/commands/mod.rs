@@ -1,5 +1,6 @@
 //! The commands, one module per command or subject.
 
+pub(crate) mod add_host;
 pub(crate) mod addr;
 pub(crate) mod agent;
 pub(crate) mod backup;

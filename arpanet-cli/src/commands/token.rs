@@ -23,7 +23,7 @@ enum TokenCommand {
     Create {
         /// The role of the joining hosts; a server token also admits clients
         #[arg(long, value_enum, ignore_case = true, default_value = "client")]
-        role: TokenRole,
+        role: JoinRole,
         /// The lifetime, such as 90s, 30m or 7d; at most 365d
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_ttl)]
         ttl: u64,
@@ -43,10 +43,20 @@ enum TokenCommand {
     },
 }
 
+/// The roles with which a host can join.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum TokenRole {
+pub(super) enum JoinRole {
     Client,
     Server,
+}
+
+impl From<JoinRole> for Role {
+    fn from(role: JoinRole) -> Self {
+        match role {
+            JoinRole::Client => Self::Client,
+            JoinRole::Server => Self::Server,
+        }
+    }
 }
 
 /// Returns a lifetime in seconds.
@@ -78,10 +88,7 @@ pub(crate) async fn run(context: &CommandContext, args: TokenArgs) -> Result<()>
     let client = context.client()?;
     match args.command {
         TokenCommand::Create { role, ttl, uses } => {
-            let role = match role {
-                TokenRole::Client => Role::Client,
-                TokenRole::Server => Role::Server,
-            };
+            let role = Role::from(role);
             let request = TokenRequest::default().role(role).ttl_s(ttl).uses(uses);
             let created = client.create_token(&request).await?;
             context.print(&created, |created| created.token.clone())?;

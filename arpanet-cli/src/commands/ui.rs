@@ -3,15 +3,15 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use arpanet_client::{NodeClient, Status};
-use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_core::{ErrorKind, Result};
 use arpanet_ui::UiServer;
 use clap::Args;
 use serde::Serialize;
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::context::CommandContext;
 use crate::error_output::usage_error;
 use crate::output::{print_message, printable};
+use crate::signals;
 
 pub(super) const DEFAULT_ADDRESS: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9521);
@@ -64,20 +64,7 @@ pub(super) async fn serve(
     agent: NodeClient,
     host_ip: Option<IpAddr>,
 ) -> Result<()> {
-    let signals = [
-        SignalKind::interrupt(),
-        SignalKind::terminate(),
-        SignalKind::hangup(),
-    ];
-    let [mut interrupt, mut terminate, mut hangup] = match signals.map(signal) {
-        [Ok(interrupt), Ok(terminate), Ok(hangup)] => [interrupt, terminate, hangup],
-        _ => {
-            return Err(Error::new(
-                ErrorKind::Internal,
-                "could not wait for signals",
-            ));
-        }
-    };
+    let termination = signals::termination()?;
     let address = server.address();
     let port = Some(address.port())
         .filter(|port| *port >= FIRST_USER_PORT)
@@ -94,9 +81,7 @@ pub(super) async fn serve(
     context.print(&invitation, render)?;
     tokio::select! {
         result = server.serve(agent) => result,
-        _ = interrupt.recv() => Ok(()),
-        _ = terminate.recv() => Ok(()),
-        _ = hangup.recv() => Ok(()),
+        () = termination => Ok(()),
     }
 }
 
@@ -116,7 +101,8 @@ fn render(
     )
 }
 
-fn underlay_ip(status: &Status) -> Option<IpAddr> {
+/// Returns the address of this host on the underlay, if its node knows it.
+pub(super) fn underlay_ip(status: &Status) -> Option<IpAddr> {
     let node = status
         .nodes
         .iter()

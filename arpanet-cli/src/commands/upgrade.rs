@@ -2,8 +2,7 @@
 
 pub(crate) mod volatile_records;
 
-use std::fs::{self, File};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
 use std::path::Path;
 
 use arpanet_client::display_version;
@@ -48,7 +47,7 @@ pub(crate) async fn run(context: &CommandContext, file: &Path) -> Result<()> {
             "install the new package, which also restarts the agent: apt install ./FILE.deb",
         ));
     }
-    let _lock = lock_upgrades(context)?;
+    let _lock = context.lock("upgrade.lock")?;
     volatile_records::save(context).await?;
     // `previous` is the way back from the last successful upgrade, so only a successful change of the program replaces it.
     let [staged, current, previous] = [STAGED_EXTENSION, "old", "previous"]
@@ -92,20 +91,6 @@ fn have_same_content(one: &Path, other: &Path) -> Result<bool> {
 fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::rename(from, to)?;
     sync_parent(to)
-}
-
-/// Waits for other upgrades. Only root can open the file, so other users cannot block them.
-fn lock_upgrades(context: &CommandContext) -> Result<File> {
-    let directory = context.paths().run_dir().to_owned();
-    arpanet_node::files::create_dir(&directory, 0o700)?;
-    let path = directory.join("upgrade.lock");
-    File::options()
-        .append(true)
-        .create(true)
-        .mode(0o600)
-        .open(&path)
-        .and_then(|file| file.lock().map(|()| file))
-        .map_err(file_error("lock", &path))
 }
 
 /// Copies the new program, and returns its name and version.

@@ -1,0 +1,402 @@
+//! `arpanet2 add-host`: installs this program on another host, and joins that host to the cluster.
+
+mod program;
+mod ssh;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use arpanet_client::{ErrorReport, ListedNode, NodeClient, NodeSummary, Status, StatusDetails};
+use arpanet_core::admission::TokenRequest;
+use arpanet_core::roster::Role;
+use arpanet_core::{Error, ErrorKind, NodeAddr, NodeName, Result};
+use arpanet_node::state_files::NodeState;
+use clap::Args;
+use serde::{Deserialize, Serialize};
+
+use self::program::RemoteProgram;
+use self::ssh::{Connection, ScriptOutput};
+use super::token::JoinRole;
+use super::ui::underlay_ip;
+use crate::context::{CommandContext, require_root};
+use crate::error_output::usage_error;
+use crate::output::{print_message, printable};
+use crate::password::STDIN_ARGUMENT;
+use crate::{endpoint, signals};
+
+/// With this many servers, the cluster can lose one, also with Consul. Further hosts become clients.
+const DEFAULT_SERVER_COUNT: usize = 3;
+const TOKEN_LIFETIME_S: u64 = 300;
+/// Time limit for the test of the new server's TCP port.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Args)]
+pub(crate) struct AddHostArgs {
+    /// The host, as you pass it to ssh; HOST:PORT selects another SSH port
+    #[arg(value_name = "[USER@]HOST", value_parser = ssh::parse_destination)]
+    destination: String,
+    /// The role of the new node [default: server until the cluster has three, then client]
+    #[arg(long, value_enum, ignore_case = true)]
+    role: Option<JoinRole>,
+    /// The address of the new node, A.B [default: the lowest one that the cluster has never used]
+    #[arg(long)]
+    address: Option<NodeAddr>,
+    /// The name of the new node [default: its host name]
+    #[arg(long)]
+    name: Option<NodeName>,
+    /// The address at which the new host reaches this one [default: the advertised address, or that from which ssh connects]
+    #[arg(long, value_name = "HOST[:PORT]")]
+    seed_ip: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Report {
+    #[serde(flatten)]
+    node: NodeSummary,
+    /// Whether the host was a member before this command.
+    already_member: bool,
+}
+
+/// A result of `doctor --json` on the other host.
+#[derive(Debug, Deserialize)]
+struct RemoteFinding {
+    check: String,
+    ok: bool,
+    message: String,
+    hint: Option<String>,
+}
+
+/// The server on which the command runs, and through which the host joins.
+struct Seed {
+    client: NodeClient,
+    details: StatusDetails,
+    state: NodeState,
+}
+
+pub(crate) async fn run(context: &CommandContext, args: AddHostArgs) -> Result<()> {
+    require_root("add a host")?;
+
+    // Two commands at once would choose the same address.
+    let _lock = context.lock("add-host.lock")?;
+    let seed = Seed::read(context).await?;
+
+    print_message(format!("connecting to {}", args.destination));
+    let connection = Connection::open(&args.destination).await?;
+    let existing = RemoteProgram::find(&connection).await?;
+    let member = match &existing {
+        Some(program) => find_member(&connection, program, &seed).await?,
+        None => None,
+    };
+    let report = match member {
+        Some(node) => Report {
+            node,
+            already_member: true,
+        },
+        None => {
+            let result = add(&connection, existing, &seed, &args).await;
+            program::remove_copy(&connection).await;
+            Report {
+                node: result?,
+                already_member: false,
+            }
+        }
+    };
+    context.print(
+        &report,
+        |Report {
+             node,
+             already_member,
+         }| {
+            let when = if *already_member { "already" } else { "now" };
+            let NodeSummary {
+                address,
+                name,
+                role,
+                ..
+            } = node;
+            format!("{name} is {when} a {role} node with the address {address}")
+        },
+    )
+}
+
+/// Returns the node of a host that is running in this cluster. Fails for any other running node.
+async fn find_member(
+    connection: &Connection,
+    program: &RemoteProgram,
+    seed: &Seed,
+) -> Result<Option<NodeSummary>> {
+    let Some(Status { node, cluster, .. }) = program.status(connection).await? else {
+        return Ok(None);
+    };
+    let host = connection.host();
+    let conflict = |message: String, hint: String| {
+        Err(Error::new(ErrorKind::Conflict, message).with_hint(hint))
+    };
+    if cluster != seed.details.status.cluster {
+        return conflict(
+            format!("{host} is a node of another cluster"),
+            format!("to take it out of that cluster, run on {host}: arpanet2 reset"),
+        );
+    }
+    if !seed
+        .nodes()
+        .any(|it| it.address == node.address && it.name == node.name)
+    {
+        return conflict(
+            format!("{host} was removed from this cluster"),
+            format!("to join again and keep its containers, run on {host}: arpanet2 rejoin"),
+        );
+    }
+    Ok(Some(node))
+}
+
+async fn add(
+    connection: &Connection,
+    existing: Option<RemoteProgram>,
+    seed: &Seed,
+    args: &AddHostArgs,
+) -> Result<NodeSummary> {
+    let address = seed.choose_address(args.address)?;
+    if seed.nodes().any(|node| node.address == address) {
+        let message = format!("another node has the address {address}");
+        return Err(usage_error(
+            message,
+            "without --address, a free one is chosen",
+        ));
+    }
+    let seed_ip = seed.choose_ip(args.seed_ip.as_deref(), connection)?;
+    let role = args.role.map_or_else(|| seed.default_role(), Role::from);
+
+    let prepare = async {
+        let program = RemoteProgram::provide(connection, existing).await?;
+        print_message("checking the host");
+        check_host(connection, &program).await.map(|()| program)
+    };
+    // From here on, a signal no longer ends the process. A join that has begun runs to its end.
+    let mut program = tokio::select! {
+        program = prepare => program?,
+        () = signals::termination()? => {
+            return Err(Error::new(ErrorKind::Unavailable, "interrupted before the join"));
+        }
+    };
+
+    print_message(format!("joining as {role} {address}, through {seed_ip}"));
+    let (stack, local) = (&seed.details.status.stack, seed.details.status.node.address);
+    let words = [role.to_string(), address.to_string(), local.to_string()];
+    let mut arguments = vec![
+        &*words[0],
+        &words[1],
+        STDIN_ARGUMENT,
+        &words[2],
+        &seed_ip,
+        "--json",
+    ];
+    arguments.extend([
+        "--overlay",
+        &stack.overlay,
+        "--discovery",
+        &stack.discovery,
+        "--dns",
+        &stack.dns,
+    ]);
+    arguments.extend(args.name.iter().flat_map(|name| ["--name", name.as_str()]));
+    let request = TokenRequest::default().role(role).ttl_s(TOKEN_LIFETIME_S);
+    let token = seed.client.create_token(&request).await?;
+    let output = program
+        .install_and_run(connection, &arguments, token.token.as_bytes())
+        .await;
+    if let Err(error) = output.and_then(|output| check_join(&output, connection.host())) {
+        // If this fails, too, the token expires soon.
+        let _ = seed.client.revoke_token(&token.id).await;
+        return Err(error);
+    }
+    check_node(connection, &program, seed, address).await
+}
+
+/// Fails for the first check of `doctor` that the host does not pass, and for a node that is not running.
+async fn check_host(connection: &Connection, program: &RemoteProgram) -> Result<()> {
+    let (output, host) = (
+        program.run(connection, &["doctor", "--json"]).await?,
+        connection.host(),
+    );
+    let Ok(findings) = serde_json::from_str::<Vec<RemoteFinding>>(&output.stdout) else {
+        return Err(remote_error(&output.stderr, host).context(format!("could not check {host}")));
+    };
+    // Only for a stopped node, the check of the agent has a hint.
+    if findings
+        .iter()
+        .any(|it| it.check == "agent" && it.hint.is_some())
+    {
+        let message = format!("{host} has a node that is not running");
+        return Err(Error::new(ErrorKind::Conflict, message).with_hint(format!(
+            "on {host}, arpanet2 start resumes that node, and arpanet2 reset removes it"
+        )));
+    }
+    let Some(finding) = findings.into_iter().find(|finding| !finding.ok) else {
+        return Ok(());
+    };
+    let hint = finding.hint.as_deref().unwrap_or("correct that");
+    Err(
+        Error::new(ErrorKind::Unavailable, format!("{host} cannot run a node"))
+            .with_source(from_host(&finding.message, host))
+            .with_hint(format!("on {host}: {}", printable(hint))),
+    )
+}
+
+/// Prints the warnings of a successful join, or returns the error of a failed one.
+fn check_join(output: &ScriptOutput, host: &str) -> Result<()> {
+    if !output.is_success {
+        return Err(remote_error(&output.stderr, host).context(format!("{host} was not added")));
+    }
+    for (label, text) in output
+        .stderr
+        .lines()
+        .filter_map(|line| line.split_once(": "))
+    {
+        if ["warning", "note", "hint"].contains(&label) {
+            print_message(format!("{label}: on {host}: {}", printable(text)));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the new node, and warns about what limits its use.
+async fn check_node(
+    connection: &Connection,
+    program: &RemoteProgram,
+    seed: &Seed,
+    address: NodeAddr,
+) -> Result<NodeSummary> {
+    let host = connection.host();
+    let status = program.status(connection).await?.ok_or_else(|| {
+        Error::new(
+            ErrorKind::Unavailable,
+            format!("{host} has joined, but its node does not respond"),
+        )
+        .with_hint(format!("run on {host}: arpanet2 doctor"))
+    })?;
+    if seed.details.status.stack.runtime == "docker" && status.stack.runtime != "docker" {
+        print_message(format!(
+            "warning: {host} runs no Docker, so it gets no containers of Compose\n\
+             hint: to change that, run arpanet2 reset there, install Docker, and add the host again"
+        ));
+    }
+    let nodes = seed.client.nodes().await?;
+    let endpoint = nodes
+        .iter()
+        .find(|it| it.address == address)
+        .and_then(|it| it.endpoint);
+    if let Some(endpoint) = endpoint.filter(|_| status.node.role.admits())
+        && std::net::TcpStream::connect_timeout(&endpoint, CONNECT_TIMEOUT).is_err()
+    {
+        print_message(format!(
+            "warning: a firewall or NAT blocks TCP port {} of {host}; the node works, but no host can join through it",
+            endpoint.port()
+        ));
+    }
+    Ok(status.node)
+}
+
+/// Extracts the error that a command with `--json` has printed after its warnings.
+fn remote_error(stderr: &str, host: &str) -> Error {
+    let start = stderr.rfind("{\n").unwrap_or_default();
+    let mut reports =
+        serde_json::Deserializer::from_str(&stderr[start..]).into_iter::<ErrorReport>();
+    let Some(Ok(mut report)) = reports.next() else {
+        return Error::new(ErrorKind::Unavailable, Error::sanitize(stderr));
+    };
+    let texts = report.causes.iter_mut().chain(&mut report.hint);
+    for text in texts.chain([&mut report.message]) {
+        *text = from_host(text, host);
+    }
+    report.into()
+}
+
+/// Adapts a message of the other host to a reader on this one.
+fn from_host(text: &str, host: &str) -> String {
+    printable(&text.replace("this host", host))
+}
+
+impl Seed {
+    /// Fails unless a server of the program `arpanet2` runs on this host.
+    async fn read(context: &CommandContext) -> Result<Self> {
+        let client = context.client()?;
+        let details = client.status_details().await?;
+        if !details.status.node.role.admits() {
+            let message = "this node is a client, which cannot admit hosts";
+            return Err(Error::new(ErrorKind::PermissionDenied, message).with_hint(
+                "run this command on a boot or server node; arpanet2 nodes lists them",
+            ));
+        }
+        let by_hand = |message: &str| {
+            Error::new(ErrorKind::Unsupported, message).with_hint("install arpanet2 on the new host, and run arpanet2 server or arpanet2 client there")
+        };
+        let state = NodeState::read(&context.paths())?;
+        let state =
+            state.ok_or_else(|| by_hand("the state of this node is in another directory"))?;
+        if state.settings.weave_password.is_some() {
+            return Err(by_hand(
+                "the hosts of this cluster need the password of an existing weave network",
+            ));
+        }
+        Ok(Self {
+            client,
+            details,
+            state,
+        })
+    }
+
+    fn nodes(&self) -> impl Iterator<Item = &ListedNode> {
+        self.details
+            .status
+            .nodes
+            .iter()
+            .chain(&self.details.stopped_nodes)
+    }
+
+    fn default_role(&self) -> Role {
+        match self.nodes().filter(|node| node.role.admits()).count() {
+            ..DEFAULT_SERVER_COUNT => Role::Server,
+            _ => Role::Client,
+        }
+    }
+
+    /// Skips the addresses of removed nodes: such a node can join again, and published ports might still be assigned to its address.
+    fn choose_address(&self, requested: Option<NodeAddr>) -> Result<NodeAddr> {
+        let is_unused = |address: &NodeAddr| {
+            self.state.membership.roster.entry(*address).is_none()
+                && self.nodes().all(|node| node.address != *address)
+        };
+        let mut addresses = (1..=u16::MAX).filter_map(NodeAddr::from_index);
+        requested
+            .or_else(|| addresses.find(is_unused))
+            .ok_or_else(|| {
+                usage_error(
+                    "the cluster has used all addresses",
+                    "choose that of a removed node with --address",
+                )
+            })
+    }
+
+    /// Returns `HOST:PORT` at which the other host reaches this one.
+    fn choose_ip(&self, requested: Option<&str>, connection: &Connection) -> Result<String> {
+        let settings = &self.state.settings;
+        let advertised = self.state.membership.local_node.advertise;
+        let observed = connection.source_ip.filter(|ip| !ip.is_loopback());
+        let observed = observed
+            .or(underlay_ip(&self.details.status))
+            .map(|ip| SocketAddr::new(ip, settings.port));
+        (requested.map(|text| endpoint::with_port(text, settings.port)))
+            .or_else(|| settings.advertised_name.clone())
+            .or_else(|| Some(advertised.or(observed)?.to_string()))
+            .ok_or_else(|| {
+                usage_error(
+                    format!(
+                        "the address at which {} reaches this host is not known",
+                        connection.host()
+                    ),
+                    "add it with --seed-ip",
+                )
+            })
+    }
+}

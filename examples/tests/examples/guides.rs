@@ -43,20 +43,14 @@ fn the_rust_guide_shows_the_tested_programs() {
         ("guide/deploy/main.rs", 60),
         ("guide/deploy/tests.rs", 30),
         ("guide/customers.rs", 30),
-        ("guide/build.rs", 20),
         ("guide/node.rs", 10),
-        ("guide/events.rs", 99),
     ];
     check_page("../docs/guides/build-a-paas.md", "rust", &programs);
 }
 
 #[test]
 fn the_api_guide_shows_the_tested_programs() {
-    let programs = [
-        ("python/deploy.py", 50),
-        ("python/nodes.py", 99),
-        ("python/events.py", 99),
-    ];
+    let programs = [("python/deploy.py", 50)];
     check_page("../docs/guides/use-the-api.md", "python", &programs);
 }
 

@@ -105,7 +105,7 @@ fn containers_reach_consul_dns_but_no_port_of_consul() {
     lab.run("node2", "busybox nc -w 2 10.253.0.2 8500 -e true");
 }
 
-/// Consul runs in the router's namespace. docs/guides/consul.md lists the addresses that its own checks can use.
+/// Consul runs in the router's namespace. docs/guides/classic.md lists the addresses that its own checks can use.
 #[arpanet_live::needs(docker, consul)]
 #[test]
 fn checks_of_consul_reach_the_host_and_local_containers() {

@@ -20,7 +20,7 @@ pub(crate) fn wait_for_deputies(lab: &TestLab, host: &str, filter: &str, others:
 }
 
 /// Returns the number of deputies that a host has stored for a container.
-fn count_deputies(lab: &TestLab, host: &str, id: &str) -> usize {
+pub(crate) fn count_deputies(lab: &TestLab, host: &str, id: &str) -> usize {
     let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap();
     let files = lab.shell(
         host,

@@ -4,6 +4,7 @@ use super::project::{Compose, Project};
 use crate::test_lab::assert_contains;
 use crate::waiting::{wait_for, wait_for_eq, wait_for_text};
 
+const GUIDE: &str = include_str!("../../../../../docs/guides/existing-projects.md");
 const FILE: &str = r#"
 name: shop
 services:
@@ -65,7 +66,12 @@ fn keeps_its_volumes(compose: Compose) {
     );
     expect_starts(1);
 
-    on_engine(command_after(&status, "in its directory: "));
+    let commands = crate::pages::procedure(GUIDE, "import")[0].1;
+    assert_contains(
+        command_after(&status, "in its directory: "),
+        &Vec::from_iter(commands.lines()),
+    );
+    on_engine(commands);
     expect_starts(2);
     assert!(!project.containers_on("node3", "web").is_empty());
     wait_for("the end of the note", read_status, |text| {

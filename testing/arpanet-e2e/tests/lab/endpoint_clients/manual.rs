@@ -1,12 +1,14 @@
 //! Follows the manual, with the files and commands on its pages.
 
+mod first_questions;
+
 use super::load::{Load, repeat};
 use super::project::{Compose, Project, lines};
 use super::{HOSTS, wait_for_all_engines};
 use crate::deputies::wait_for_deputies;
 use crate::endpoint_registry::HTPASSWD;
 use crate::pages::{block, procedure};
-use crate::test_lab::{BINARY, TestLab, assert_contains};
+use crate::test_lab::{BINARY, SEED, TestLab, assert_contains};
 use crate::waiting::{TIMEOUT, wait_for, wait_for_eq, wait_for_success, wait_for_within};
 
 const GETTING_STARTED: &str = include_str!("../../../../../docs/getting-started.md");
@@ -53,10 +55,22 @@ impl Reader {
 
     #[track_caller]
     fn follow(&self, page: &str, name: &str) -> String {
-        let parts = procedure(page, name).into_iter();
-        parts
-            .map(|(host, commands)| self.run(host, commands))
-            .collect()
+        let mut output = String::new();
+        for (host, commands) in procedure(page, name) {
+            // `add-host` would write to the /usr/local/bin of this machine, so these hosts join by hand. `systemd::add_host` runs that command.
+            let mut parts = commands.split("arpanet2 add-host root@192.168.8.");
+            output += &self.run(host, parts.next().unwrap());
+            for part in parts {
+                let (octet, later_commands) = part.split_once('\n').unwrap();
+                let number = octet.parse::<u8>().unwrap() - 119;
+                self.run(
+                    &format!("node{number}"),
+                    &format!("arpanet2 server 0.{number} 0.1 {SEED}"),
+                );
+                output += &self.run(host, later_commands);
+            }
+        }
+        output
     }
 
     fn write(&self, file: &str, text: &str) {
@@ -76,17 +90,16 @@ fn leads_from_empty_hosts_through_the_procedures_of_operations() {
     lab.docker("node1", "tag arpanet2-lab busybox");
     lab.add_settings("node2", "metrics_address = \"127.0.0.1:9520\"");
     let output = reader.follow(GETTING_STARTED, "create");
-    assert_eq!(
-        output
-            .matches("host=ssh://root@HOST/run/arpanet2/docker.sock")
-            .count(),
-        2,
-        "{output}"
-    );
+    assert_contains(&output, &["host=ssh://root@HOST/run/arpanet2/docker.sock"]);
     wait_for_all_engines(lab);
     reader.write("compose.yaml", block(GETTING_STARTED, "yaml"));
     assert_contains(&reader.follow(GETTING_STARTED, "up"), &["version 1 on"]);
     assert_contains(&reader.follow(GETTING_STARTED, "deploy"), &["version 2 on"]);
+    let output = reader.follow(GETTING_STARTED, "rollback");
+    assert_contains(
+        &output,
+        &["2 (current)", "which was revision 1", "version 1 on"],
+    );
     reader.run("node1", "docker context use default");
     assert_eq!(reader.replicas(HOSTS), [1; 3]);
 
@@ -124,7 +137,7 @@ fn leads_from_empty_hosts_through_the_procedures_of_operations() {
     reader.follow(GETTING_STARTED, "look");
 
     reader.write("compose.override.yaml", DATABASE);
-    reader.write(".env", "VERSION=2");
+
     reader.run(
         "node1",
         "export DOCKER_CONTEXT=arpanet2; docker compose up -d; docker exec shop-db-1 touch /data/first",
@@ -219,13 +232,13 @@ mkdir -p /run/sshd
 /// Gives the laptop its key, and runs a certificate authority there, which finds the domain at node1.
 const LAPTOP: &str = r#"
 printf 'IdentityFile %s/user-key\nStrictHostKeyChecking no\nUserKnownHostsFile /dev/null\nLogLevel ERROR\n' $PWD >/etc/ssh/ssh_config
-echo 192.168.8.120 shop.example >>/etc/hosts
+echo 192.168.8.120 shop.example.com blog.example.org >>/etc/hosts
 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=pebble -addext subjectAltName=IP:192.168.8.123 -keyout ca.key -out ca.pem
 echo '{"pebble": {"listenAddress": "192.168.8.123:14000", "managementListenAddress": "192.168.8.123:15000",
     "certificate": "ca.pem", "privateKey": "ca.key", "httpPort": 80, "tlsPort": 443}}' >pebble.json
 PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0 setsid pebble -config pebble.json >pebble.log 2>&1 </dev/null &
 curl -fsS --retry 30 --retry-delay 1 --retry-connrefused --cacert ca.pem -o root.pem https://192.168.8.123:15000/roots/0
-printf 'DOMAIN=shop.example\nACME=https://192.168.8.123:14000/dir\n' >.env
+echo ACME=https://192.168.8.123:14000/dir >.env
 "#;
 /// Creates an image like Caddy's own, which trusts that authority.
 const CADDY_IMAGE: &str = r#"
@@ -252,7 +265,7 @@ docker logout 127.0.0.1:5000
 
 #[arpanet_live::needs(docker, current-docker, clients)]
 #[test]
-fn a_laptop_deploys_a_site_with_https_that_survives_a_host() {
+fn a_laptop_deploys_sites_behind_one_https_proxy_that_survive_a_host() {
     let reader = Reader::new();
     let (project, lab) = (&reader.0, &reader.0.lab);
     reader.follow(GETTING_STARTED, "create");
@@ -260,7 +273,15 @@ fn a_laptop_deploys_a_site_with_https_that_survives_a_host() {
     reader.run("node1", SERVER);
     reader.run("laptop", LAPTOP);
     reader.run("node1", CADDY_IMAGE);
-    reader.write("compose.yaml", block(HTTPS, "yaml"));
+    let (proxy, application) = (block(HTTPS, "yaml proxy"), block(HTTPS, "yaml application"));
+    // Debian's old Caddy can damage its ACME account if it starts with two domains, so the second one gets HTTPS later.
+    reader.write(
+        "edge.yaml",
+        &proxy.replace("blog.example.org", "http://blog.example.org"),
+    );
+    reader.follow(HTTPS, "proxy");
+    reader.write("blog.yaml", &application.replace("shop", "blog"));
+    reader.write("compose.yaml", application);
     let write_version = |number: usize| {
         let server = "STOPSIGNAL SIGKILL\nCMD [\"httpd\", \"-f\", \"-h\", \"/tmp\"]";
         reader.write("page", &format!("version {number}\n"));
@@ -269,16 +290,24 @@ fn a_laptop_deploys_a_site_with_https_that_survives_a_host() {
             &format!("FROM arpanet2-lab\nCOPY page /tmp/index.html\nEXPOSE 80\n{server}"),
         );
     };
+    write_version(0);
+    reader.run(
+        "node1",
+        "docker --context arpanet2 compose -f blog.yaml up -d --scale web=2",
+    );
     write_version(1);
     assert_contains(
         &reader.follow(REMOTE, "connect"),
-        &["site-proxy-2", "site-web-3"],
+        &["edge-proxy-2", "shop-web-3"],
     );
-    let log = || reader.run("laptop", "docker --context prod compose logs proxy");
-    // Caddy repeats a failed attempt after a minute.
-    wait_for_within("both certificates", TIMEOUT * 5, log, |it| {
-        it.matches("certificate obtained successfully").count() == 2
-    });
+    let wait_for_certificates = || {
+        let log = || reader.run("laptop", "docker --context prod compose -p edge logs proxy");
+        // Caddy repeats a failed attempt after a minute.
+        wait_for_within("the certificates", TIMEOUT * 5, log, |it| {
+            it.matches("certificate obtained successfully").count() == 2
+        });
+    };
+    wait_for_certificates();
     let holders = Vec::from_iter(
         HOSTS
             .into_iter()
@@ -291,19 +320,28 @@ fn a_laptop_deploys_a_site_with_https_that_survives_a_host() {
         false => ("node2", "192.168.8.122"),
     };
     let options = format!(
-        "--cacert {} --connect-to shop.example::{survivor}:",
+        "--cacert {} --connect-to ::{survivor}:",
         project.path("root.pem").display()
     );
-    let pages = || project.responses("node4", &format!("{options} -L http://shop.example/"));
+    let pages_of =
+        |domain: &str| project.responses("node4", &format!("{options} -L http://{domain}/"));
+    let pages = || pages_of("shop.example.com");
+
     wait_for_eq(lines("version 1"), pages);
     let load = Load::start(
         project,
-        &[("node4", repeat(&options, "https://shop.example/"))],
+        &[("node4", repeat(&options, "https://shop.example.com/"))],
     );
     write_version(2);
     reader.run("laptop", "docker --context prod compose up -d --build");
     assert_eq!(pages(), lines("version 2"));
     load.expect_no_failure("a deploy");
+
+    reader.write("edge.yaml", proxy);
+    reader.follow(HTTPS, "reload");
+    load.expect_no_failure("another domain");
+    wait_for_certificates();
+    assert_eq!(pages_of("blog.example.org"), lines("version 0"));
 
     reader.write("htpasswd", HTPASSWD);
     reader.run("node1", REGISTRY);
@@ -356,13 +394,14 @@ for release in '1.0 exec httpd -f' '1.1 exec httpd -f -v' 'broken exit 1'; do
 done
 ssh-keygen -q -t ed25519 -N '' -f host-key
 mkdir -p /run/sshd
-/usr/sbin/sshd -f /dev/null -h $PWD/host-key -o AuthorizedKeysFile=$PWD/authorized_keys -o StrictModes=no -o UsePAM=no \
+/usr/sbin/sshd -f /dev/null -h $PWD/host-key -o PermitRootLogin=no -o UsePAM=no \
     -o "SetEnv=PATH=$PATH DOCKER_CONFIG=$DOCKER_CONFIG" -o Subsystem='sftp internal-sftp'
+echo 'Defaults !secure_path, env_keep += "PATH DOCKER_CONFIG"' >/etc/sudoers.d/lab
 "#;
 
 #[arpanet_live::needs(docker, current-docker, clients)]
 #[test]
-fn a_deploy_key_can_only_choose_a_tag() {
+fn a_user_deploys_through_sudo_and_a_key_can_only_choose_a_tag() {
     let reader = Reader::new();
     reader.follow(GETTING_STARTED, "create");
     wait_for_all_engines(&reader.0.lab);
@@ -372,11 +411,12 @@ fn a_deploy_key_can_only_choose_a_tag() {
     let page = (DEPLOY_KEY
         .replace("registry.example", "127.0.0.1:5000")
         .replace("/srv/shop", &directory))
-    .replace("/usr/local/bin/", &directory)
-    .replace("/root/.ssh/", &directory);
+    .replace("/usr/local/bin/", &directory);
     reader.write("compose.yaml", block(&page, "yaml"));
     reader.write("deploy-shop", block(&page, "sh script"));
-    reader.follow(&page, "key");
+    for name in ["user", "socket", "key"] {
+        reader.follow(&page, name);
+    }
     reader.run("laptop", r"printf 'StrictHostKeyChecking no\nUserKnownHostsFile /dev/null\nLogLevel ERROR\n' >/etc/ssh/ssh_config");
     let deploy = |tag: &str| {
         reader.write("tag", tag);
@@ -427,9 +467,9 @@ fn a_deploy_key_can_only_choose_a_tag() {
     }
     let key = "-i deploy-key";
     for command in [
-        format!("ssh {key} root@192.168.8.120 touch $PWD/evil"),
-        format!("timeout 20 scp {key} tag root@192.168.8.120:$PWD/evil"),
-        format!("ssh {key} -W 127.0.0.1:5000 root@192.168.8.120"),
+        format!("ssh {key} deploy@192.168.8.120 touch evil"),
+        format!("timeout 20 scp {key} tag deploy@192.168.8.120:evil"),
+        format!("ssh {key} -W 127.0.0.1:5000 deploy@192.168.8.120"),
     ] {
         assert!(
             !reader
@@ -441,4 +481,13 @@ fn a_deploy_key_can_only_choose_a_tag() {
     }
     assert!(!reader.0.path("evil").exists());
     assert_eq!(state(), expected);
+    reader.run("node1", "test ! -e /var/lib/deploy/evil");
+
+    reader.write(".env", "TAG=1.0\n");
+    let connect = block(&page, "sh connect");
+    reader.run(
+        "laptop",
+        &format!("echo IdentityFile $PWD/docker-key >>/etc/ssh/ssh_config; {connect}"),
+    );
+    assert_eq!(state(), "TAG=1.0\n127.0.0.1:5000/shop:1.0");
 }

@@ -1,4 +1,4 @@
-//! The example of docs/guides/ingress.md: two replicas of Traefik behind ingress use the read-only socket.
+//! The example of docs/guides/https.md: two replicas of Traefik behind ingress use the read-only socket.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::{HOSTS, wait_for_all_engines};
 use crate::test_lab::assert_contains;
 use crate::waiting::{TIMEOUT, wait_for_within};
 
-const PAGE: &str = include_str!("../../../../../docs/guides/ingress.md");
+const PAGE: &str = include_str!("../../../../../docs/guides/https.md");
 /// Creates the guide's images on the engine. `$1` is the program of Traefik.
 const CREATE_IMAGES: &str = r#"
 unset DOCKER_HOST
@@ -30,7 +30,7 @@ fn balances_over_three_hosts_and_follows_their_failures() {
     let project = Project::new(Compose::V5);
     std::fs::write(
         project.path("compose.yaml"),
-        crate::pages::block(PAGE, "yaml"),
+        crate::pages::block(PAGE, "yaml traefik"),
     )
     .unwrap();
     let program = conda_program("traefik");

@@ -5,6 +5,14 @@ use crate::test_lab::assert_contains;
 use crate::waiting::wait_for_text;
 
 const PAGE: &str = include_str!("../../../../../docs/guides/use-the-api.md");
+/// Runs a container on a chosen node, and removes it.
+const ONE_CONTAINER: &str = r#"
+agent --json '{"name": "shop"}' http://agent/v1/networks
+agent --json '{"name": "web1", "image": "nginx:1", "nets": ["shop"], "service": {"name": "web", "port": 80}}' \
+    http://agent/v1/nodes/0.2/containers
+agent http://agent/v1/cluster/containers
+agent -X DELETE http://agent/v1/nodes/0.2/containers/web1
+"#;
 const EVENT_LOG: &str = "/run/events.log";
 
 #[arpanet_live::needs(docker, python)]
@@ -24,13 +32,13 @@ fn curl_and_python_deploy_without_a_failed_request() {
     let expected = [
         "\"arpanet2-client-",
         "\"zone\":\"a\"",
-        "\"name\":\"web1\"",
         "\"result\":0",
         "\"removed\":[\"blog-web-1\",\"blog-web-2\",\"blog-web-3\"]",
         "\"millicpus\"",
         "\"removed\":[\"acme-web-1\"]",
     ];
     assert_contains(&output, &expected);
+    assert_contains(&run(&[ONE_CONTAINER]), &["\"name\":\"web1\""]);
     assert_eq!(lab.docker("node2", "ps -aq"), "");
 
     let misspelt = r#"agent --json '{"spec": {"replica": 2}}' http://agent/v1/deployments || true"#;

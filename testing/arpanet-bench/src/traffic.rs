@@ -47,7 +47,8 @@ pub(crate) fn measure_tcp(
     connections: usize,
     duration: Duration,
 ) -> Outcome<TcpResult> {
-    let connections = (0..connections).map(|_| connect_tcp(path));
+    // After the failure of a host, the network of Swarm can need some seconds to work again.
+    let connections = (0..connections).map(|_| retry(8 * TIMEOUT, || connect_tcp(path)));
     measure_streams(&connections.collect::<Outcome<Vec<_>>>()?, duration)
 }
 

@@ -1,31 +1,28 @@
 //! `arpanet2 add-host`: installs this program on another host, and joins that host to the cluster.
 
 mod program;
+mod seed;
 mod ssh;
 
-use std::net::SocketAddr;
+use std::pin::pin;
 use std::time::Duration;
 
-use arpanet_client::{ErrorReport, ListedNode, NodeClient, NodeSummary, Status, StatusDetails};
+use arpanet_client::{ErrorReport, NodeSummary, Status};
 use arpanet_core::admission::TokenRequest;
 use arpanet_core::roster::Role;
 use arpanet_core::{Error, ErrorKind, NodeAddr, NodeName, Result};
-use arpanet_node::state_files::NodeState;
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
 use self::program::RemoteProgram;
+use self::seed::Seed;
 use self::ssh::{Connection, ScriptOutput};
 use super::token::JoinRole;
-use super::ui::underlay_ip;
 use crate::context::{CommandContext, require_root};
 use crate::error_output::usage_error;
 use crate::output::{print_message, printable};
-use crate::password::STDIN_ARGUMENT;
-use crate::{endpoint, signals};
+use crate::signals;
 
-/// With this many servers, the cluster can lose one, also with Consul. Further hosts become clients.
-const DEFAULT_SERVER_COUNT: usize = 3;
 const TOKEN_LIFETIME_S: u64 = 300;
 /// Time limit for the test of the new server's TCP port.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -66,13 +63,6 @@ struct RemoteFinding {
     hint: Option<String>,
 }
 
-/// The server on which the command runs, and through which the host joins.
-struct Seed {
-    client: NodeClient,
-    details: StatusDetails,
-    state: NodeState,
-}
-
 pub(crate) async fn run(context: &CommandContext, args: AddHostArgs) -> Result<()> {
     require_root("add a host")?;
 
@@ -87,6 +77,11 @@ pub(crate) async fn run(context: &CommandContext, args: AddHostArgs) -> Result<(
         Some(program) => find_member(&connection, program, &seed).await?,
         None => None,
     };
+    if member.is_some() && (args.role.is_some() || args.address.is_some() || args.name.is_some()) {
+        print_message(
+            "note: --role, --address and --name apply only to a new node; arpanet2 promote and demote change a role",
+        );
+    }
     let report = match member {
         Some(node) => Report {
             node,
@@ -172,45 +167,68 @@ async fn add(
         print_message("checking the host");
         check_host(connection, &program).await.map(|()| program)
     };
-    // From here on, a signal no longer ends the process. A join that has begun runs to its end.
+    let mut termination = pin!(signals::termination()?);
     let mut program = tokio::select! {
         program = prepare => program?,
-        () = signals::termination()? => {
+        () = &mut termination => {
             return Err(Error::new(ErrorKind::Unavailable, "interrupted before the join"));
         }
     };
 
     print_message(format!("joining as {role} {address}, through {seed_ip}"));
-    let (stack, local) = (&seed.details.status.stack, seed.details.status.node.address);
-    let words = [role.to_string(), address.to_string(), local.to_string()];
-    let mut arguments = vec![
-        &*words[0],
-        &words[1],
-        STDIN_ARGUMENT,
-        &words[2],
-        &seed_ip,
-        "--json",
-    ];
-    arguments.extend([
-        "--overlay",
-        &stack.overlay,
-        "--discovery",
-        &stack.discovery,
-        "--dns",
-        &stack.dns,
-    ]);
-    arguments.extend(args.name.iter().flat_map(|name| ["--name", name.as_str()]));
+    let arguments = seed.join_arguments(role, address, &seed_ip, args.name.as_ref());
+    // The join goes on without this process, so waiting is the only way to report its result.
+    let explain_signal = async {
+        termination.await;
+        print_message(format!(
+            "note: the join has begun, and cannot be cancelled; to undo it, run on {}: arpanet2 reset",
+            connection.host()
+        ));
+        std::future::pending().await
+    };
+    let result = tokio::select! {
+        result = join(connection, &mut program, seed, role, &arguments) => result,
+        never = explain_signal => never,
+    };
+    result.map_err(|error| explain_closed_port(error, connection.host(), &seed_ip))?;
+    check_node(connection, &program, seed, address).await
+}
+
+/// Runs the command that joins the host, with a new token on its standard input.
+async fn join(
+    connection: &Connection,
+    program: &mut RemoteProgram,
+    seed: &Seed,
+    role: Role,
+    arguments: &[String],
+) -> Result<()> {
     let request = TokenRequest::default().role(role).ttl_s(TOKEN_LIFETIME_S);
     let token = seed.client.create_token(&request).await?;
+    let arguments = Vec::from_iter(arguments.iter().map(String::as_str));
     let output = program
         .install_and_run(connection, &arguments, token.token.as_bytes())
         .await;
-    if let Err(error) = output.and_then(|output| check_join(&output, connection.host())) {
+    let result = output.and_then(|output| check_join(&output, connection.host()));
+    if result.is_err() {
         // If this fails, too, the token expires soon.
         let _ = seed.client.revoke_token(&token.id).await;
-        return Err(error);
     }
-    check_node(connection, &program, seed, address).await
+    result
+}
+
+/// Replaces the hint for a TCP port that does not respond. The user has not typed its address, and might not know that it is this host's.
+fn explain_closed_port(error: Error, host: &str, seed_ip: &str) -> Error {
+    // Only the hint distinguishes a failed connection from the later errors of a join.
+    if !error
+        .hint()
+        .is_some_and(|hint| hint.contains("test the connection with"))
+    {
+        return error;
+    }
+    error.with_hint(format!(
+        "{seed_ip} is this host: allow that TCP port in its firewall, and UDP at the same and the next port; \
+         if {host} reaches this host at another address, add --seed-ip"
+    ))
 }
 
 /// Fails for the first check of `doctor` that the host does not pass, and for a node that is not running.
@@ -289,9 +307,11 @@ async fn check_node(
     if let Some(endpoint) = endpoint.filter(|_| status.node.role.admits())
         && std::net::TcpStream::connect_timeout(&endpoint, CONNECT_TIMEOUT).is_err()
     {
+        let port = endpoint.port();
         print_message(format!(
-            "warning: a firewall or NAT blocks TCP port {} of {host}; the node works, but no host can join through it",
-            endpoint.port()
+            "warning: a firewall or NAT blocks TCP port {port} of {host}; the node works, but no host can join through it\n\
+             hint: allow that port there, and UDP at the same and the next port; with ufw: ufw allow {port}/tcp; ufw allow {port}:{}/udp",
+            port.saturating_add(1)
         ));
     }
     Ok(status.node)
@@ -315,88 +335,4 @@ fn remote_error(stderr: &str, host: &str) -> Error {
 /// Adapts a message of the other host to a reader on this one.
 fn from_host(text: &str, host: &str) -> String {
     printable(&text.replace("this host", host))
-}
-
-impl Seed {
-    /// Fails unless a server of the program `arpanet2` runs on this host.
-    async fn read(context: &CommandContext) -> Result<Self> {
-        let client = context.client()?;
-        let details = client.status_details().await?;
-        if !details.status.node.role.admits() {
-            let message = "this node is a client, which cannot admit hosts";
-            return Err(Error::new(ErrorKind::PermissionDenied, message).with_hint(
-                "run this command on a boot or server node; arpanet2 nodes lists them",
-            ));
-        }
-        let by_hand = |message: &str| {
-            Error::new(ErrorKind::Unsupported, message).with_hint("install arpanet2 on the new host, and run arpanet2 server or arpanet2 client there")
-        };
-        let state = NodeState::read(&context.paths())?;
-        let state =
-            state.ok_or_else(|| by_hand("the state of this node is in another directory"))?;
-        if state.settings.weave_password.is_some() {
-            return Err(by_hand(
-                "the hosts of this cluster need the password of an existing weave network",
-            ));
-        }
-        Ok(Self {
-            client,
-            details,
-            state,
-        })
-    }
-
-    fn nodes(&self) -> impl Iterator<Item = &ListedNode> {
-        self.details
-            .status
-            .nodes
-            .iter()
-            .chain(&self.details.stopped_nodes)
-    }
-
-    fn default_role(&self) -> Role {
-        match self.nodes().filter(|node| node.role.admits()).count() {
-            ..DEFAULT_SERVER_COUNT => Role::Server,
-            _ => Role::Client,
-        }
-    }
-
-    /// Skips the addresses of removed nodes: such a node can join again, and published ports might still be assigned to its address.
-    fn choose_address(&self, requested: Option<NodeAddr>) -> Result<NodeAddr> {
-        let is_unused = |address: &NodeAddr| {
-            self.state.membership.roster.entry(*address).is_none()
-                && self.nodes().all(|node| node.address != *address)
-        };
-        let mut addresses = (1..=u16::MAX).filter_map(NodeAddr::from_index);
-        requested
-            .or_else(|| addresses.find(is_unused))
-            .ok_or_else(|| {
-                usage_error(
-                    "the cluster has used all addresses",
-                    "choose that of a removed node with --address",
-                )
-            })
-    }
-
-    /// Returns `HOST:PORT` at which the other host reaches this one.
-    fn choose_ip(&self, requested: Option<&str>, connection: &Connection) -> Result<String> {
-        let settings = &self.state.settings;
-        let advertised = self.state.membership.local_node.advertise;
-        let observed = connection.source_ip.filter(|ip| !ip.is_loopback());
-        let observed = observed
-            .or(underlay_ip(&self.details.status))
-            .map(|ip| SocketAddr::new(ip, settings.port));
-        (requested.map(|text| endpoint::with_port(text, settings.port)))
-            .or_else(|| settings.advertised_name.clone())
-            .or_else(|| Some(advertised.or(observed)?.to_string()))
-            .ok_or_else(|| {
-                usage_error(
-                    format!(
-                        "the address at which {} reaches this host is not known",
-                        connection.host()
-                    ),
-                    "add it with --seed-ip",
-                )
-            })
-    }
 }

@@ -134,11 +134,13 @@ fn a_failure_names_its_cause_and_leaves_nothing() {
     second.run("umount /usr/local/bin; systemd-run -u web busybox httpd -f -p 51820");
     expect_error(SECOND, 1, &["cannot run a node", "port 51820 is in use"]);
     second.run("systemctl stop web");
-    with_rule(
-        &first,
-        "tcp dport 51820 drop",
-        &["firewall drops TCP port 51820"],
-    );
+    for verdict in ["drop", "reject"] {
+        with_rule(
+            &first,
+            &format!("tcp dport 51820 {verdict}"),
+            &["192.168.8.120:51820 is this host", "firewall"],
+        );
+    }
     second.run(r"printf '#!/bin/sh\necho arpanet2 0.1.0\n' >/usr/local/bin/arpanet2; chmod +x /usr/local/bin/arpanet2");
     with_rule(
         &second,
@@ -149,22 +151,29 @@ fn a_failure_names_its_cause_and_leaves_nothing() {
     // The keys are those of the user who has typed sudo, and the other host's sudo asks for a password.
     first.run("useradd -m admin; echo 'admin ALL=NOPASSWD: ALL' >/etc/sudoers.d/admin; mv ~/.ssh ~admin; chown -R admin ~admin");
     second.run("echo 'ops ALL=(root) ALL' >/etc/sudoers.d/ops");
-    let add = format!(
-        "runuser -u admin -- sudo arpanet2 add-host ops@{SECOND} --role client --name edge"
-    );
+    second.run("nft 'table inet test { chain input { type filter hook input priority 0; tcp dport 51820 drop; }; }'");
+    let add = format!("runuser -u admin -- sudo arpanet2 add-host ops@{SECOND} --name edge");
     let output = first.run(&format!(
         "while sleep 0.5; do echo Pears; done | script -qec '{add}' /dev/null"
     ));
-    assert_contains(&output, &["password for sudo", "edge is now a client node"]);
+    assert_contains(
+        &output,
+        &[
+            "password for sudo",
+            "blocks TCP port 51820",
+            "edge is now a server node",
+        ],
+    );
     // sudo logs each command line.
     let log = second.run("journalctl -t sudo");
     assert!(
-        log.contains("--overlay") && !log.contains("arpanet2-client-") && !log.contains("Pears"),
+        log.contains("--overlay") && !log.contains("arpanet2-server-") && !log.contains("Pears"),
         "{log}"
     );
     assert_eq!(second.run("ls -A /usr/local/bin"), "arpanet2");
 
-    first.run("cp -r ~admin/.ssh ~");
+    first.run("cp -r ~admin/.ssh ~; arpanet2 demote edge");
+    second.wait_until("arpanet2 status | head -n 1 | grep client");
     let expect_refusal = |machine: &Machine, text: &str| {
         assert_contains(
             &machine.try_run(&format!("arpanet2 add-host {SECOND}")).err,

@@ -57,7 +57,7 @@ impl Reader {
     fn follow(&self, page: &str, name: &str) -> String {
         let mut output = String::new();
         for (host, commands) in procedure(page, name) {
-            // `add-host` would write to the /usr/local/bin of this machine, so these hosts join by hand. `systemd::add_host` runs that command.
+            // `add-host` would write to the /usr/local/bin of this machine, so these hosts run `server`. `systemd::add_host` tests the real command.
             let mut parts = commands.split("arpanet2 add-host root@192.168.8.");
             output += &self.run(host, parts.next().unwrap());
             for part in parts {

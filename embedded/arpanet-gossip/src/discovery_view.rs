@@ -61,6 +61,7 @@ fn is_valid_segment(part: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || b"-._:".contains(&byte))
 }
 
+/// Appends whether the aliases have their exact spelling. If that flag is missing or false, a hyphen can stand for an underscore.
 pub(crate) fn encode_instance(instance: &Instance) -> Bytes {
     let has_exact_aliases = !instance.exact_aliases.is_empty();
     let aliases = instance.spelled_aliases();

@@ -28,6 +28,7 @@ impl Signature {
         Self(*signature.r_bytes(), *signature.s_bytes())
     }
 
+    /// The check is not strict, because the join has already rejected keys of small order.
     pub(crate) fn is_valid(self, public_key: &NodePublicKey, message: &[u8]) -> bool {
         let signature = ed25519_dalek::Signature::from_components(self.0, self.1);
         VerifyingKey::from_bytes(public_key.as_bytes())

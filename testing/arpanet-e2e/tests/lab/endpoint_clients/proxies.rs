@@ -2,8 +2,7 @@
 
 use super::load::{Load, repeat};
 use super::project::{Compose, Project, conda_program};
-use crate::test_lab::assert_contains;
-use crate::waiting::{wait_for, wait_for_eq};
+use crate::waiting::{wait_for, wait_for_eq, wait_for_text};
 
 const GUIDE: &str = include_str!("../../../../../docs/guides/dns.md");
 const URLS: [&str; 2] = [
@@ -100,7 +99,6 @@ fn loses_no_request(compose: Compose) {
     project.run("node3", "VERSION=1 docker compose restart web");
     load.expect_no_failure("the restart");
 
-    project.run("node3", "docker exec site-web-2 rm /tmp/healthy");
     let addresses = |name: &str| {
         let lookup = project.run(
             "node3",
@@ -108,11 +106,13 @@ fn loses_no_request(compose: Compose) {
         );
         lookup.matches("Address: 10.").count()
     };
+    // A restart returns before the last replica is ready, and that replica must not be mistaken for the unhealthy one.
+    wait_for_eq(3, || addresses("web"));
+    project.run("node3", "docker exec site-web-2 rm /tmp/healthy");
     wait_for_eq([2, 1], || ["web", "site-web-2"].map(addresses));
-    assert_contains(
-        &project.lab.arpanet2("node1", "why site-nginx-1 web:80"),
-        &["is critical"],
-    );
+    wait_for_text("is critical", || {
+        project.lab.arpanet2("node1", "why site-nginx-1 web:80")
+    });
     load.expect_no_failure("the unhealthy replica");
 
     // This client stands for a proxy that needs 8 s to notice a withdrawal.

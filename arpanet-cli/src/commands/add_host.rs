@@ -12,11 +12,12 @@ use arpanet_core::admission::TokenRequest;
 use arpanet_core::roster::Role;
 use arpanet_core::{Error, ErrorKind, NodeAddr, NodeName, Result};
 use clap::Args;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use self::program::RemoteProgram;
 use self::seed::Seed;
 use self::ssh::{Connection, ScriptOutput};
+use super::doctor::Finding;
 use super::token::JoinRole;
 use crate::context::{CommandContext, require_root};
 use crate::error_output::usage_error;
@@ -52,15 +53,6 @@ struct Report {
     node: NodeSummary,
     /// Whether the host was a member before this command.
     already_member: bool,
-}
-
-/// A result of `doctor --json` on the other host.
-#[derive(Debug, Deserialize)]
-struct RemoteFinding {
-    check: String,
-    ok: bool,
-    message: String,
-    hint: Option<String>,
 }
 
 pub(crate) async fn run(context: &CommandContext, args: AddHostArgs) -> Result<()> {
@@ -237,14 +229,10 @@ async fn check_host(connection: &Connection, program: &RemoteProgram) -> Result<
         program.run(connection, &["doctor", "--json"]).await?,
         connection.host(),
     );
-    let Ok(findings) = serde_json::from_str::<Vec<RemoteFinding>>(&output.stdout) else {
+    let Ok(findings) = serde_json::from_str::<Vec<Finding>>(&output.stdout) else {
         return Err(remote_error(&output.stderr, host).context(format!("could not check {host}")));
     };
-    // Only for a stopped node, the check of the agent has a hint.
-    if findings
-        .iter()
-        .any(|it| it.check == "agent" && it.hint.is_some())
-    {
+    if findings.iter().any(Finding::is_stopped_node) {
         let message = format!("{host} has a node that is not running");
         return Err(Error::new(ErrorKind::Conflict, message).with_hint(format!(
             "on {host}, arpanet2 start resumes that node, and arpanet2 reset removes it"

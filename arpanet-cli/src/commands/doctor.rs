@@ -14,6 +14,7 @@ mod membership;
 mod underlay;
 mod weave;
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::Write;
 use std::process::ExitCode;
@@ -27,7 +28,7 @@ use arpanet_node::settings::{DiscoveryKind, OverlayKind, TunnelMode};
 use arpanet_wireguard::default_tunnel_port;
 use arpanet_wireguard::tunnel::kernel_has_wireguard;
 use itertools::Itertools;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use self::embedded::EmbeddedNode;
 use crate::context::CommandContext;
@@ -38,13 +39,13 @@ use crate::service::AgentService;
 const REQUIRED_DISK_BYTES: usize = 64 << 10;
 
 /// The result of a check. With a hint, a passed check is printed as a note.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Finding {
-    check: &'static str,
+    check: Cow<'static, str>,
     pub(super) ok: bool,
-    message: String,
+    pub(super) message: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    hint: Option<String>,
+    pub(super) hint: Option<String>,
     #[serde(skip)]
     is_engine_unavailable: bool,
 }
@@ -52,7 +53,7 @@ pub(super) struct Finding {
 impl Finding {
     fn pass(check: &'static str, message: impl Into<String>) -> Self {
         Self {
-            check,
+            check: check.into(),
             ok: true,
             message: message.into(),
             hint: None,
@@ -77,6 +78,20 @@ impl Finding {
 
     fn from_error(check: &'static str, error: &Error) -> Self {
         Self::fail(check, error.to_string(), error.hint().unwrap_or_default())
+    }
+
+    /// The note for a host that has the state of a node, but no running agent.
+    fn stopped_node() -> Self {
+        Self::note(
+            "agent",
+            "no agent is running",
+            "arpanet2 start resumes the node, or shows why that fails",
+        )
+    }
+
+    /// Whether this is [`stopped_node`](Self::stopped_node). The texts are not compared, because another release might have sent them.
+    pub(super) fn is_stopped_node(&self) -> bool {
+        self.check == Self::stopped_node().check && self.hint.is_some()
     }
 }
 
@@ -139,11 +154,7 @@ async fn host_findings(
             || Finding::pass("agent", "the agent is running"),
             EmbeddedNode::finding,
         ),
-        false if context.paths().node_file().exists() => Finding::note(
-            "agent",
-            "no agent is running",
-            "arpanet2 start resumes the node, or shows why that fails",
-        ),
+        false if context.paths().node_file().exists() => Finding::stopped_node(),
         false => Finding::pass("agent", "no agent is running"),
     });
     Ok(findings)

@@ -139,13 +139,15 @@ impl RemoteProgram {
         arguments: &[&str],
         input: &[u8],
     ) -> Result<ScriptOutput> {
-        if self.path != STAGED_PROGRAM {
-            let command = [&[self.path.as_str()], arguments].concat();
-            return connection.run(RUN, &command, input).await;
-        }
-        self.path = INSTALLED_PROGRAM.to_owned();
-        let command = [&[STAGED_PROGRAM, INSTALLED_PROGRAM], arguments].concat();
-        connection.run(INSTALL_AND_RUN, &command, input).await
+        let (script, paths): (_, &[&str]) = if self.path == STAGED_PROGRAM {
+            self.path = INSTALLED_PROGRAM.to_owned();
+            (INSTALL_AND_RUN, &[STAGED_PROGRAM, INSTALLED_PROGRAM])
+        } else {
+            (RUN, &[self.path.as_str()])
+        };
+        connection
+            .run(script, &[paths, arguments].concat(), input)
+            .await
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) fn findings(settings: &EngineSettings, networks: &[EngineNetwork]) ->
     }
     if settings.uses_nftables {
         note(
-            "firewall-backend is nftables, with which arpanet2 is not tested",
+            "firewall-backend is nftables, which the regular tests of arpanet2 do not cover",
             "if containers or published ports are unreachable, remove the setting and restart Docker",
         );
     }

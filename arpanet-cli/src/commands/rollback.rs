@@ -2,7 +2,7 @@
 
 use arpanet_client::NodeClient;
 use arpanet_core::application::Cause;
-use arpanet_core::deployment::{Applied, Revision, RollbackRequest};
+use arpanet_core::deployment::{Applied, ApplyEvent, ApplyStage, Revision, RollbackRequest};
 use arpanet_core::{Deployments, Error, ErrorKind, Result};
 use clap::Args;
 use itertools::Itertools;
@@ -179,8 +179,9 @@ impl PlannedRollback<'_> {
             }
             operation => operation?,
         };
+        let mut progress = Progress::default();
         while let Some(event) = operation.next().await {
-            print_message(printable(&event.to_string()));
+            print_message(printable(&progress.describe(&event)));
         }
         let applied = operation.finished().await?;
         for warning in &applied.warnings {
@@ -214,6 +215,26 @@ impl PlannedRollback<'_> {
     }
 }
 
+/// The lines for the steps of a rollback. The old and the new container of a replica have the same name, so each line states which one it concerns.
+#[derive(Default)]
+struct Progress {
+    /// After a failure, the old containers return, and a stage can concern either container.
+    has_failed: bool,
+}
+
+impl Progress {
+    fn describe(&mut self, event: &ApplyEvent) -> String {
+        self.has_failed |= event.stage == ApplyStage::Failed;
+        let container = match event.stage {
+            _ if self.has_failed => "",
+            ApplyStage::Created | ApplyStage::Starting | ApplyStage::Serving => " (new container)",
+            ApplyStage::Stopping | ApplyStage::Removing => " (old container)",
+            _ => "",
+        };
+        format!("{event}{container}")
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use arpanet_core::deployment::PastVersion;
@@ -238,6 +259,20 @@ mod tests {
             })
             .unwrap_err();
             assert!(error.to_string().contains(text), "{error}");
+        }
+    }
+
+    #[test]
+    fn progress_tells_old_and_new_containers_apart_until_a_failure() {
+        let mut progress = Progress::default();
+        for (stage, text) in [
+            (ApplyStage::Starting, "starting (new container)"),
+            (ApplyStage::Stopping, "stopping (old container)"),
+            (ApplyStage::Failed, "failed"),
+            (ApplyStage::Removing, "removing"),
+        ] {
+            let event = ApplyEvent::new(stage, "web-1".to_owned(), "0.3".parse().unwrap());
+            assert_eq!(progress.describe(&event), format!("web-1 on 0.3: {text}"));
         }
     }
 

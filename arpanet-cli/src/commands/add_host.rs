@@ -1,5 +1,6 @@
 //! `arpanet2 add-host`: installs this program on another host, and joins that host to the cluster.
 
+mod destination;
 mod program;
 mod seed;
 mod ssh;
@@ -14,6 +15,7 @@ use arpanet_core::{Error, ErrorKind, NodeAddr, NodeName, Result};
 use clap::Args;
 use serde::Serialize;
 
+use self::destination::Destination;
 use self::program::RemoteProgram;
 use self::seed::Seed;
 use self::ssh::{Connection, ScriptOutput};
@@ -31,8 +33,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Args)]
 pub(crate) struct AddHostArgs {
     /// The host, as you pass it to ssh; HOST:PORT selects another SSH port
-    #[arg(value_name = "[USER@]HOST", value_parser = ssh::parse_destination)]
-    destination: String,
+    #[arg(value_name = "[USER@]HOST")]
+    destination: Destination,
     /// The role of the new node [default: server until the cluster has three, then client]
     #[arg(long, value_enum, ignore_case = true)]
     role: Option<JoinRole>,
@@ -62,7 +64,7 @@ pub(crate) async fn run(context: &CommandContext, args: AddHostArgs) -> Result<(
     let _lock = context.lock("add-host.lock")?;
     let seed = Seed::read(context).await?;
 
-    print_message(format!("connecting to {}", args.destination));
+    print_message(format!("connecting to {}", args.destination.login));
     let connection = Connection::open(&args.destination).await?;
     let existing = RemoteProgram::find(&connection).await?;
     let member = match &existing {

@@ -6,13 +6,13 @@ use std::os::unix::fs::chown;
 use std::path::Path;
 use std::process::{Output, Stdio};
 
-use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
+use arpanet_core::{Error, ErrorKind, Result};
 use nix::unistd::User;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-use crate::error_output::usage_error;
+use super::destination::Destination;
 use crate::password::prompt;
 
 /// All scripts share one connection, so that the user enters a password or touches a key only once.
@@ -28,27 +28,6 @@ const OPTIONS: [&str; 6] = [
 const SSH_ERROR: i32 = 255;
 /// Separates the output of a script from what the files of a login shell print.
 const START_MARKER: &str = "arpanet2-script:";
-
-/// Parses `[USER@]HOST[:PORT]` into a destination of `ssh`.
-pub(super) fn parse_destination(text: &str) -> Result<String> {
-    let text = text.trim();
-    let host = text.rsplit('@').next().unwrap_or_default();
-    let is_malformed = host.is_empty()
-        || text.starts_with(['-', '@'])
-        || text.contains(|c: char| c.is_whitespace() || c.is_control());
-    // `ssh` would read a node address such as 0.2 as an IP address.
-    if is_malformed || host.parse::<NodeAddr>().is_ok() {
-        return Err(usage_error(
-            format!("{text:?} is not the name or the IP address of a host"),
-            "use what you pass to ssh, such as root@192.168.8.121",
-        ));
-    }
-    let needs_url = host.starts_with('[') || host.matches(':').count() == 1;
-    Ok(match needs_url && !text.starts_with("ssh://") {
-        true => format!("ssh://{text}"),
-        false => text.to_owned(),
-    })
-}
 
 /// The way in which scripts become root.
 enum Elevation {
@@ -85,7 +64,7 @@ fn failure(message: impl Into<String>, stderr: &str) -> Error {
 
 /// A connection to a host. Dropping it closes the connection.
 pub(super) struct Connection {
-    destination: String,
+    destination: Destination,
     /// The user of this host whose keys and configuration `ssh` uses, unless that is root.
     local_user: Option<User>,
     /// Contains the socket of the shared connection.
@@ -97,7 +76,7 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Logs in, and checks that scripts can run as root. `ssh` and this function can ask questions on the terminal.
-    pub(super) async fn open(destination: &str) -> Result<Self> {
+    pub(super) async fn open(destination: &Destination) -> Result<Self> {
         let local_user = sudo_user();
         let directory = tempfile::tempdir().map_err(launch_error)?;
         chown(
@@ -107,7 +86,7 @@ impl Connection {
         )
         .map_err(launch_error)?;
         let mut connection = Self {
-            destination: destination.to_owned(),
+            destination: destination.clone(),
             local_user,
             directory,
             elevation: Elevation::None,
@@ -128,10 +107,8 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Returns the host as the user has named it, without a user.
     pub(super) fn host(&self) -> &str {
-        let destination = self.destination.trim_start_matches("ssh://");
-        destination.rsplit('@').next().unwrap_or(destination)
+        self.destination.host()
     }
 
     /// Runs a script of `sh` as root, with arguments and standard input. Ctrl-C does not reach it.
@@ -152,7 +129,10 @@ impl Connection {
         let mut command = Command::new("ssh");
         command.args(OPTIONS.map(|option| format!("-o{option}")));
         command.arg("-S").arg(self.directory.path().join("socket"));
-        command.args(options).args(["-T", "--", &self.destination]);
+        command.args(self.destination.port.map(|port| format!("-p{port}")));
+        command
+            .args(options)
+            .args(["-T", "--", &self.destination.login]);
         if let Some(user) = &self.local_user {
             command.uid(user.uid.as_raw()).gid(user.gid.as_raw());
             command.env("HOME", &user.dir);
@@ -287,33 +267,4 @@ fn launch_error(source: impl std::error::Error + Send + Sync + 'static) -> Error
     Error::new(ErrorKind::Unavailable, "could not run ssh")
         .with_source(source)
         .with_hint("install OpenSSH's client, such as the package openssh-client")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::parse_destination;
-
-    #[test]
-    fn accepts_destinations_as_people_type_them() {
-        for (text, destination) in [
-            (" node2\r", "node2"),
-            ("ops@192.168.8.121", "ops@192.168.8.121"),
-            ("ops@2001:db8::2", "ops@2001:db8::2"),
-            ("ops@node2:2222", "ssh://ops@node2:2222"),
-            ("[2001:db8::2]", "ssh://[2001:db8::2]"),
-            ("ssh://node2:2222", "ssh://node2:2222"),
-        ] {
-            assert_eq!(parse_destination(text).unwrap(), destination);
-        }
-        for text in [
-            "",
-            "ops@",
-            "@node2",
-            "0.2",
-            "-oProxyCommand=x",
-            "node2 node3",
-        ] {
-            assert!(parse_destination(text).is_err(), "{text}");
-        }
-    }
 }

@@ -68,11 +68,12 @@ fn the_readme_leads_from_three_machines_to_a_rollback() {
 
     let agent = || second.run("cat /run/arpanet2/agent.lock");
     let before = agent();
-    let output = first.run(&format!("arpanet2 add-host {SECOND}"));
-    assert_eq!(
-        output,
-        "node2 is already a server node with the address 0.2"
-    );
+    for destination in [SECOND, &format!("'root@[::ffff:{SECOND}]:22'")] {
+        assert_eq!(
+            first.run(&format!("arpanet2 add-host {destination}")),
+            "node2 is already a server node with the address 0.2"
+        );
+    }
     assert_eq!(agent(), before);
 
     third.cut_power();

@@ -215,7 +215,9 @@ impl PlannedRollback<'_> {
     }
 }
 
-/// The lines for the steps of a rollback. The old and the new container of a replica have the same name, so each line states which one it concerns.
+/// The progress messages of a rollback.
+///
+/// A replica's old and new container have the same name in events, so a message adds whether it concerns the old or the new container.
 #[derive(Default)]
 struct Progress {
     /// After a failure, the old containers return, and a stage can concern either container.
@@ -225,13 +227,13 @@ struct Progress {
 impl Progress {
     fn describe(&mut self, event: &ApplyEvent) -> String {
         self.has_failed |= event.stage == ApplyStage::Failed;
-        let container = match event.stage {
+        let suffix = match event.stage {
             _ if self.has_failed => "",
             ApplyStage::Created | ApplyStage::Starting | ApplyStage::Serving => " (new container)",
             ApplyStage::Stopping | ApplyStage::Removing => " (old container)",
             _ => "",
         };
-        format!("{event}{container}")
+        format!("{event}{suffix}")
     }
 }
 

@@ -1,6 +1,5 @@
 //! The argument `[USER@]HOST[:PORT]` of `add-host`.
 
-use std::fmt;
 use std::num::NonZeroU16;
 use std::str::FromStr;
 
@@ -8,7 +7,7 @@ use arpanet_core::{Error, NodeAddr, Result};
 
 use crate::error_output::usage_error;
 
-/// The host to which `ssh` logs in. It is displayed as the arguments that a user would pass to `ssh`.
+/// The host to which `ssh` logs in.
 ///
 /// The port is a separate argument, because OpenSSH rejects `ssh://` URLs with an IPv6 address.
 #[derive(Clone, Debug)]
@@ -23,6 +22,14 @@ impl Destination {
     pub(super) fn host(&self) -> &str {
         self.login.rsplit('@').next().unwrap_or_default()
     }
+
+    /// Returns the arguments that a user would type after `ssh`, for a hint.
+    pub(super) fn ssh_arguments(&self) -> String {
+        match self.port {
+            Some(port) => format!("-p {port} {}", self.login),
+            None => self.login.clone(),
+        }
+    }
 }
 
 impl FromStr for Destination {
@@ -36,8 +43,10 @@ impl FromStr for Destination {
                 "use what you pass to ssh, such as root@192.168.8.121, or root@192.168.8.121:2222 for another port",
             )
         };
-        let bare = text.trim_start_matches("ssh://").trim_end_matches('/');
-        let (user, address) = bare.split_at(bare.rfind('@').map_or(0, |at| at + 1));
+        let authority = text.trim_start_matches("ssh://").trim_end_matches('/');
+        let host_start = authority.rfind('@').map_or(0, |at| at + 1);
+        let (user_prefix, address) = authority.split_at(host_start);
+        // An IPv6 address without brackets has colons, but no port.
         let (host, port) = match address.rsplit_once(':') {
             Some((host, port)) if host.ends_with(']') || !host.contains(':') => {
                 (host, Some(port.parse().map_err(|_| invalid())?))
@@ -45,7 +54,7 @@ impl FromStr for Destination {
             _ => (address, None),
         };
         let host = host.trim_matches(['[', ']']);
-        let login = format!("{user}{host}");
+        let login = format!("{user_prefix}{host}");
         let is_malformed = host.is_empty()
             || login.starts_with(['-', '@'])
             || login.contains(|c: char| c.is_whitespace() || c.is_control());
@@ -54,15 +63,6 @@ impl FromStr for Destination {
             return Err(invalid());
         }
         Ok(Self { login, port })
-    }
-}
-
-impl fmt::Display for Destination {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.port {
-            Some(port) => write!(f, "-p {port} {}", self.login),
-            None => f.write_str(&self.login),
-        }
     }
 }
 
@@ -82,7 +82,10 @@ mod tests {
             ("ops@[2001:db8::2]:2222", "-p 2222 ops@2001:db8::2"),
             ("ssh://node2:2222/", "-p 2222 node2"),
         ] {
-            assert_eq!(text.parse::<Destination>().unwrap().to_string(), arguments);
+            assert_eq!(
+                text.parse::<Destination>().unwrap().ssh_arguments(),
+                arguments
+            );
         }
         for text in [
             "",

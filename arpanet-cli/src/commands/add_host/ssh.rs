@@ -192,7 +192,7 @@ impl Connection {
             Some(_) => "; for the keys of an agent, use sudo --preserve-env=SSH_AUTH_SOCK",
             None => "",
         };
-        let destination = &self.destination;
+        let destination = self.destination.ssh_arguments();
         error.with_hint(format!(
             "check that {user} on this host can run: ssh {destination} true{agent}"
         ))

@@ -194,7 +194,7 @@ fn reference_matches_the_template() {
     ] {
         writeln!(expected, "| {files} | {} |", format_limit(limit)).unwrap();
     }
-    expected += "\nLarger files are not read. `--config`, `--password-file` and `upgrade` also accept a named pipe, and wait 1 s for its writer.\n";
+    expected += "\narpanet2 does not read a file that exceeds its size limit. `--config`, `--password-file` and `upgrade` also accept a named pipe, and wait 1 s for its writer.\n";
     match std::env::var_os("ARPANET_UPDATE_DOCS") {
         Some(_) => std::fs::write(PATH, expected).unwrap(),
         None => assert!(

@@ -73,7 +73,10 @@ pub use self::api::{CatalogSnapshot, NodeRuntime, NodeStatus, RemovalReport};
 pub use self::event::ClusterEvent;
 #[cfg(feature = "mock")]
 pub use self::handle::MockSubsystem;
-pub use self::handle::{Cluster, ClusterBuilder, Subsystem, SubsystemContext, WeakCluster};
+pub use self::handle::{
+    Cluster, ClusterBuilder, ReplicaCommand, ReplicaCommands, Subsystem, SubsystemContext,
+    WeakCluster,
+};
 pub use self::membership::{MembershipProblem, MembershipProblemKind, RoleChange};
 pub use self::networks::NamedNetwork;
 pub use self::plumbing::Plumbing;

@@ -18,6 +18,7 @@ use crate::images::{
 };
 use crate::inventory::applications::KnownData;
 use crate::inventory::desired::GetDesiredState;
+use crate::inventory::desired::copies::StoreEffects;
 use crate::inventory::last_seen::ListLastSeen;
 use crate::model::ServiceId;
 use crate::services::addresses::{self, TakeTurn};
@@ -126,6 +127,7 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
 
         IsCallOpen(question) => site.is_call_open(question),
         GetDesiredState(GetDesiredState { service }) => inventories.desired(&ServiceId::from_name(&service)),
+        StoreEffects(StoreEffects { effects }) => site.complete(async move { own_inventories.store_for_peer(effects).await }).await?,
         RecordService(RecordService { service }) => site.complete(async move { recorder::record(&own_services, &ServiceId::from_name(&service)).await }).await?,
         StoreTemplate(StoreTemplate { template }) => custody::store_here(site, &template).await?,
         GetTemplate(GetTemplate { digest }) => store::read(site, Stored::Template, &digest).await?,

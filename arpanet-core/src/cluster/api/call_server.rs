@@ -105,7 +105,7 @@ impl Cluster {
         match request {
             Request::Run(spec) => to_json(self.run_once(&spec).await),
             Request::Create(spec) => to_json(self.runtime()?.create(&spec).await),
-            Request::Start(name) => to_json(self.runtime()?.start(&name).await),
+            Request::Start(name) => to_json(self.start_container(&name).await),
             Request::Stop(name) => to_json(self.stop_container(&name).await),
             Request::Remove(name) => to_json(self.remove(&name).await),
             Request::Drain(name) => to_json(self.drain_container(&name).await),

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use super::node_choice::check_socket;
 use super::node_runtime::NodeRuntime;
 use crate::cluster::containers::{LOGICAL_TIME_LABEL, is_made_from, requested_net, spec_addresses};
-use crate::cluster::handle::Cluster;
+use crate::cluster::handle::{Cluster, ReplicaCommand};
 use crate::cluster::node::NodeContext;
 use crate::runtime::{Container, ContainerSpec, ContainerState, NetRequest};
 use crate::{AppAddr, AppNet, ContainerName, Error, ErrorKind, NodeAddr, Result};
@@ -87,22 +87,52 @@ impl Cluster {
     /// Stops a container within its grace period, releases its addresses and deregisters its services. Returns the exit
     /// code.
     ///
+    /// A replica of a service stays stopped, as after `docker stop` on the cluster endpoint.
+    ///
     /// # Errors
-    /// Those of [`Runtime::stop`](crate::Runtime::stop).
+    /// Those of [`Runtime::stop`](crate::Runtime::stop). For a replica, the call also fails if no node can store it.
     pub async fn stop_container(&self, name: &ContainerName) -> Result<i32> {
-        let code = self.node().runtime()?.stop(name).await?;
+        let code = match self.execute_on_replica(name, ReplicaCommand::Stop).await? {
+            Some(code) => code,
+            None => self.node().runtime()?.stop(name).await?,
+        };
         self.reconcile_ended_container(name, false).await;
         Ok(code)
     }
 
     /// Kills a container and removes it. A second call does nothing.
     ///
+    /// A replica of a service stays removed, as after `docker rm` on the cluster endpoint. The removal of the last one ends its service.
+    ///
     /// # Errors
-    /// Those of [`Runtime::remove`](crate::Runtime::remove).
+    /// Those of [`Runtime::remove`](crate::Runtime::remove). For a replica, the call also fails if no node can store it.
     pub async fn remove(&self, name: &ContainerName) -> Result<()> {
-        self.node().runtime()?.remove(name).await?;
+        let removal = self.execute_on_replica(name, ReplicaCommand::Remove);
+        if removal.await?.is_none() {
+            self.node().runtime()?.remove(name).await?;
+        }
         self.reconcile_ended_container(name, true).await;
         Ok(())
+    }
+
+    pub(super) async fn start_container(&self, name: &ContainerName) -> Result<()> {
+        match self.execute_on_replica(name, ReplicaCommand::Start).await? {
+            Some(_) => Ok(()),
+            None => self.node().runtime()?.start(name).await,
+        }
+    }
+
+    /// Returns `None` unless the container is a replica of a service.
+    async fn execute_on_replica(
+        &self,
+        name: &ContainerName,
+        command: ReplicaCommand,
+    ) -> Result<Option<i32>> {
+        let executor = self.parts.replica_commands.lock().clone();
+        match executor {
+            Some(executor) => executor.execute(name, command).await,
+            None => Ok(None),
+        }
     }
 
     /// Returns the runtime of a node, which can be this one. Does not connect yet.

@@ -130,6 +130,7 @@ impl ClusterBuilder {
             caller: Arc::new(Caller::new(node, self.transport)),
             event_feed: Mutex::default(),
             applications: watch::Sender::default(),
+            replica_commands: Mutex::default(),
             key_value: self.key_value,
             label_lock: tokio::sync::Mutex::default(),
             startup: StartupSettings {

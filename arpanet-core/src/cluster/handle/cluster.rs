@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::applications::LazyApplications;
+use super::replica_commands::ReplicaCommands;
 use super::subsystem::Subsystem;
 use crate::admission::MembershipStore;
 use crate::cluster::access::RoleFollower;
@@ -88,6 +89,7 @@ pub(crate) struct ClusterParts {
     pub(crate) caller: Arc<Caller>,
     pub(crate) event_feed: Mutex<Option<EventFeed>>,
     pub(crate) applications: watch::Sender<LazyApplications>,
+    pub(crate) replica_commands: Mutex<Option<Arc<dyn ReplicaCommands>>>,
     pub(crate) key_value: Option<Arc<dyn KeyValue>>,
     /// Allows one change of this node's labels at a time.
     pub(crate) label_lock: tokio::sync::Mutex<()>,

@@ -6,7 +6,7 @@ mod traffic;
 
 use std::sync::Arc;
 
-use crate::cluster::handle::Cluster;
+use crate::cluster::handle::{Cluster, ReplicaCommands};
 use crate::cluster::node::NodeContext;
 use crate::cluster::reconcile::Reconciler;
 
@@ -17,6 +17,13 @@ use crate::cluster::reconcile::Reconciler;
 pub struct Plumbing<'a>(pub(super) &'a Cluster);
 
 impl<'a> Plumbing<'a> {
+    /// Passes the starts, stops and removals of replicas to the cluster endpoint. A second call replaces the executor.
+    ///
+    /// The cluster stores the executor, so a clone of the cluster inside of it would keep both alive.
+    pub fn set_replica_commands(self, executor: Arc<dyn ReplicaCommands>) {
+        *self.0.parts.replica_commands.lock() = Some(executor);
+    }
+
     pub(crate) fn node(self) -> &'a Arc<NodeContext> {
         self.0.node()
     }

@@ -73,7 +73,7 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     ///
     /// The operation returns:
     /// - [`NotFound`](crate::ErrorKind::NotFound) for a missing image or network, and the other errors of a [pull](crate::Runtime::pull)
-    /// - [`Conflict`](crate::ErrorKind::Conflict) if no node fits
+    /// - [`Conflict`](crate::ErrorKind::Conflict) if no node fits, or the spec needs [`confirm_data`](ApplyRequest::confirm_data)
     /// - [`RolledBack`](crate::ErrorKind::RolledBack) if a new replica does not become ready. The message has the reason and the log.
     /// - [`NotReady`](crate::ErrorKind::NotReady) for the same, if the replica has already started on its data, or was not new
     /// - [`Unavailable`](crate::ErrorKind::Unavailable) if the data of the service is on an unreachable node, or a node fails meanwhile

@@ -29,6 +29,9 @@ pub struct ApplyRequest {
     /// Credentials for the registry of the image. No node stores them on its disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<RegistryCredentials>,
+    /// Whether an earlier revision may start on data that an interrupted deploy of a later one might have converted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub confirm_data: bool,
 }
 
 impl ApplyRequest {
@@ -39,6 +42,7 @@ impl ApplyRequest {
             spec,
             expected_version: None,
             dry_run: false,
+            confirm_data: false,
             credentials: None,
         }
     }

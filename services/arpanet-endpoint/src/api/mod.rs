@@ -9,6 +9,7 @@ mod events;
 pub(crate) mod images;
 mod networks;
 mod prune_filters;
+mod replica_commands;
 pub(crate) mod restricted;
 mod system;
 mod volumes;
@@ -47,11 +48,15 @@ impl DockerApi {
                 .join("endpoint-recreations.json"),
         );
         command::recovery::start(&services);
-        Arc::new(Self {
+        let api = Arc::new(Self {
             commands: Commands::new(Arc::clone(&services.inventories)),
             services,
             execs: Execs::default(),
-        })
+        });
+        let executor = replica_commands::Executor(Arc::downgrade(&api));
+        let cluster = &api.services.site.cluster;
+        cluster.plumbing().set_replica_commands(Arc::new(executor));
+        api
     }
 }
 

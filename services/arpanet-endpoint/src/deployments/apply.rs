@@ -54,7 +54,7 @@ pub(super) async fn begin(
                 "repeat the call on a node of the majority, or when more nodes are up",
             ));
         }
-        let actual = state::version(&members);
+        let actual = state::version(&members, Some(&services.inventories.desired(&service)));
         if actual != *expected {
             let expected = Error::sanitize(expected);
             let message = format!("{service} has the version {actual}, and not {expected}");
@@ -66,7 +66,15 @@ pub(super) async fn begin(
     }
 
     Ok(spawn_operation(&site, |events| async move {
-        run(services, &valid, turn, request.credentials, events).await
+        run(
+            services,
+            &valid,
+            turn,
+            request.credentials,
+            request.confirm_data,
+            events,
+        )
+        .await
     }))
 }
 
@@ -76,6 +84,7 @@ async fn run(
     valid: &ValidSpec,
     turn: Option<Lease>,
     credentials: Option<RegistryCredentials>,
+    confirm_data: bool,
     events: Events<ApplyEvent, Applied>,
 ) -> Result<Applied> {
     let (site, local) = (Arc::clone(&services.site), services.site.local.node);
@@ -102,12 +111,16 @@ async fn run(
         has_data: !data_of(&mounts, template.settings.labels()).is_empty(),
         creator: template.needs_entry_node().then_some(local),
         image_nodes: Vec::new(),
+        is_interrupted: false,
     };
     let rollout = Rollout {
         service: valid.service(),
         name_pattern: format!("{}{NUMBER_MARK}", valid.prefix()),
         image_name: valid.image().to_owned(),
-        scope: Scope::Replicas(valid.spec.replicas as usize),
+        scope: Scope::Deploy {
+            replicas: valid.spec.replicas as usize,
+            confirm_data,
+        },
         call: site.open_call(Caller::new(local, CallerKind::Api)),
         events: Some(events),
         services,

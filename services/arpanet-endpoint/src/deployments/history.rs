@@ -42,7 +42,7 @@ pub(super) async fn read(services: &Services, service: &ServiceId) -> Result<Des
 /// Same as [`read`], and fails for a service of Compose.
 pub(super) async fn read_applied(services: &Services, service: &ServiceId) -> Result<DesiredState> {
     let desired = read(services, service).await?;
-    match desired.versions.is_applied {
+    match desired.is_applied() {
         true => Ok(desired),
         false => Err(super::composed(service).into()),
     }
@@ -58,7 +58,7 @@ pub(super) async fn spec(
     with_secrets: bool,
 ) -> Result<ServiceSpec> {
     let desired = read(services, service).await?;
-    let Some(current) = desired.current().filter(|_| desired.versions.is_applied) else {
+    let Some(current) = desired.current().filter(|_| desired.is_applied()) else {
         let message = format!("{service} belongs to Docker Compose, and has no spec");
         return Err(not_found(message, "its compose file has its settings"));
     };
@@ -102,7 +102,7 @@ pub(super) async fn past_logs(
     let answers = services.site.nodes().ask_each(request).await?;
     let mut logs = Vec::from_iter(answers.found.into_iter().flat_map(|(_, logs)| logs));
     // The nodes delete the logs of a removed service only later, and another customer can have got its name meanwhile.
-    let removed_at = services.inventories.desired(service).versions.removed_at;
+    let removed_at = services.inventories.desired(service).removed_at();
     logs.retain(|log| version != PastVersion::Failed || log.placed_at >= removed_at);
     logs.sort_by_key(|log| log.placed_at);
     let Some(latest) = logs.last().map(|log| log.revision.clone()) else {

@@ -9,6 +9,7 @@ mod command;
 mod hints;
 mod history;
 mod images;
+mod intents;
 mod leftovers;
 mod logs;
 mod protection;
@@ -164,6 +165,14 @@ impl Deployments for ServiceApi {
 
     async fn restart(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
         let (services, service) = self.resolve(name)?;
+        let nodes = services.site.nodes();
+        if services
+            .inventories
+            .replicas_of(&nodes, &service)
+            .is_empty()
+        {
+            return self.start(name).await;
+        }
         explain(run_state::begin(services, service, Verb::Restart)).await
     }
 

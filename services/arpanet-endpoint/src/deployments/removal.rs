@@ -10,8 +10,9 @@ use super::{check_not_composed, images, provisions};
 use crate::decisions::ownership::is_foreign;
 use crate::docker::{Container, Labels, labels};
 use crate::error::{Fault, Optional, Result};
+use crate::inventory::Deferred;
 use crate::model::{
-    AnyContainer, ContainerSummary, DataKind, DesiredState, Removal, ServiceId, Transfer,
+    AnyContainer, ContainerSummary, DataKind, Intent, Removal, ServiceId, Transfer,
 };
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::ending::End;
@@ -56,17 +57,25 @@ pub(super) async fn remove(
     if let Some(hidden) = lost.iter().find(|lost| lost.is_on_hidden_node()) {
         return Err(hidden.unreachable());
     }
-    // This comes first, so that no node repairs what the further steps remove.
-    // A first deploy that has failed leaves only a state without replicas, and its log.
-    let has_state = inventories.all_desired().contains_key(&service.to_string());
-    let remove = |desired: &mut DesiredState| {
-        if has_state || !members.is_empty() {
-            desired.remove();
-        }
-    };
-    inventories.change_desired(&service, remove).await?;
     let (mut report, mut volumes, mut removals) =
         (ServiceRemoval::default(), BTreeSet::new(), Vec::new());
+    let mut deferred = Deferred::default();
+    for lost in &lost {
+        let mut removal = Removal::new(lost.node.address, lost.summary.key());
+        removal.with_volumes = with_volumes;
+        deferred.remove(lost, removal);
+        let named = lost.summary.data_of_kind(DataKind::Volume);
+        volumes.extend(named.map(str::to_owned));
+        report.pending.push(lost.summary.name.to_string());
+    }
+    let vanished = inventories.vanished().into_iter();
+    let vanished = vanished.filter(|gone| is_own(&gone.container));
+    deferred.settled.extend(vanished.map(|gone| gone.id));
+    // A first deploy that has failed leaves only a state without replicas, and its log.
+    let has_state = inventories.all_desired().contains_key(&service.to_string());
+    let intent = (has_state || !members.is_empty()).then_some((&service, Intent::Remove));
+    // This comes first, so that no node repairs what the further steps remove.
+    inventories.store_command(intent, deferred).await?;
     for (engine, list) in &answers.found {
         for listed in list.iter().filter(|listed| is_own(*listed)) {
             let data = listed.data().into_iter();
@@ -77,23 +86,6 @@ pub(super) async fn remove(
             report.removed.push(listed.name().to_string());
             removals.push(stop_and_remove(engine, listed, with_volumes));
         }
-    }
-    for lost in &lost {
-        let mut removal = Removal::new(lost.node.address, lost.summary.key());
-        removal.with_volumes = with_volumes;
-        inventories.remove_later(removal).await?;
-        inventories
-            .settle_removed(&lost.node, &lost.summary)
-            .await?;
-        let named = lost.summary.data_of_kind(DataKind::Volume);
-        volumes.extend(named.map(str::to_owned));
-        report.pending.push(lost.summary.name.to_string());
-    }
-    let mut vanished = inventories.vanished();
-    vanished.retain(|gone| is_own(&gone.container));
-    let vanished = BTreeSet::from_iter(vanished.into_iter().map(|gone| gone.id));
-    if !vanished.is_empty() {
-        inventories.settle(vanished).await?;
     }
     Result::<()>::from_iter(join_all(removals).await)?;
     drop(driver);

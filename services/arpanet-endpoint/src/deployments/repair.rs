@@ -1,7 +1,7 @@
 //! Restores the desired states of the services of `apply`, and finishes the rollouts whose node has died.
 //!
-//! A container's own node starts or removes it. Any node that has the template can create one, but only with a majority.
-//! Replicas with data are only started; `status` reports their other differences.
+//! A container's own node starts, stops or removes it. Any node that has the template can create one, but only with a majority.
+//! Replicas with data are only started and stopped; `status` reports their other differences.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::docker::ContainerIdBuf;
 use crate::error::{Error, Result};
 use crate::inventory::desired::GetDesiredState;
 use crate::model::{
-    AnyContainer, ContainerSummary, DesiredState, Difference, Member, Place, ServiceId,
+    AnyContainer, ContainerSummary, DesiredState, Difference, Intent, Member, Place, ServiceId,
     StoredRevision,
 };
 use crate::services::reconciler::{Duty, Wake};
@@ -23,7 +23,7 @@ use crate::services::replacement::members;
 use crate::services::start::Inspected;
 use crate::services::{Services, workloads};
 use crate::transport::store::{self, Stored};
-use crate::transport::{ClusterLock, LocalLock};
+use crate::transport::{ClusterLock, LocalLock, Parameters, Verb};
 
 /// The time for which a difference must last. A client's request changes a container and its desired state one after the other.
 const DELAY: Duration = Duration::from_secs(3);
@@ -39,6 +39,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(15);
 struct Work {
     /// The ids of this node's containers that should run.
     stopped: Vec<ContainerIdBuf>,
+    /// The ids of this node's containers that should be stopped.
+    running: Vec<ContainerIdBuf>,
     /// The ids of this node's containers that should not exist.
     surplus: Vec<ContainerIdBuf>,
     /// Whether containers must be created or replaced.
@@ -49,8 +51,8 @@ impl Work {
     fn find(services: &Services, desired: &DesiredState, containers: &[&ContainerSummary]) -> Self {
         let (inventory, mut work) = (services.site.inventory(), Self::default());
         let is_local = |known: &ContainerSummary| inventory.containers.contains_key(&known.id);
-        let is_repaired = desired.versions.is_applied
-            && desired.current().is_some_and(|current| !current.has_data);
+        let is_repaired =
+            desired.is_applied() && desired.current().is_some_and(|current| !current.has_data);
         let is_settled = containers
             .iter()
             .all(|known| known.place() == Place::Current);
@@ -59,12 +61,20 @@ impl Work {
                 Difference::Stopped(known)
                     if is_local(known)
                         && known.labels().is_applied()
-                        && desired.versions.pending.is_none() =>
+                        && desired.pending().is_none() =>
                 {
                     work.stopped.push(known.id.clone());
                 }
+                // A drained container is about to stop.
+                Difference::Running(known) if is_local(known) && !known.is_drained() => {
+                    work.running.push(known.id.clone());
+                }
                 Difference::Surplus(known) if is_local(known) && known.data.is_none() => {
                     work.surplus.push(known.id.clone())
+                }
+                // A repair deletes no data, but a removed service must not keep running.
+                Difference::Surplus(known) if is_local(known) && known.is_running => {
+                    work.running.push(known.id.clone())
                 }
                 Difference::Missing(_) => work.needs_rollout |= is_repaired && is_settled,
                 Difference::Outdated(known) | Difference::Duplicate(known) => {
@@ -73,7 +83,7 @@ impl Work {
                 _ => {}
             }
         }
-        work.needs_rollout |= desired.versions.pending.is_some();
+        work.needs_rollout |= desired.pending().is_some();
         work
     }
 }
@@ -94,9 +104,7 @@ impl Duty for Repairs {
         sleep(POLL_INTERVAL).await;
         let (site, inventories) = (&services.site, &services.inventories);
         let (mut earlier, mut states) = (std::mem::take(&mut self.0), inventories.all_desired());
-        states.retain(|_, state| {
-            state.versions.is_applied || !state.exists() || state.versions.pending.is_some()
-        });
+        states.retain(|_, state| state.is_enforced());
         if states.is_empty() || !inventories.has_desired_states() {
             return Wake::AtMajorChange(Some(IDLE_INTERVAL));
         }
@@ -148,6 +156,7 @@ async fn is_possible(services: &Services, desired: &DesiredState, work: &Work) -
     let can_remove = !work.surplus.is_empty() && services.site.cluster.has_quorum();
     services.inventories.are_current()
         && (!work.stopped.is_empty()
+            || !work.running.is_empty()
             || can_remove
             || (work.needs_rollout && next_rollout(services, desired).await.is_some()))
 }
@@ -157,9 +166,20 @@ async fn next_rollout<'a>(
     services: &Services,
     desired: &'a DesiredState,
 ) -> Option<(&'a StoredRevision, Scope)> {
-    let (site, pending) = (&services.site, desired.versions.pending.as_ref());
+    let (site, pending) = (&services.site, desired.pending());
     let (revision, scope) = match pending {
-        Some(goal) => (&goal.revision, Scope::Replicas(goal.replicas)),
+        Some(goal) if goal.keeps_revision => (
+            desired.current().unwrap_or(&goal.revision),
+            Scope::Scale(goal.replicas),
+        ),
+        // The call that has stored the goal has checked the confirmation.
+        Some(goal) => (
+            &goal.revision,
+            Scope::Deploy {
+                replicas: goal.replicas,
+                confirm_data: true,
+            },
+        ),
         None => (desired.current()?, Scope::Repair),
     };
     // Another node only withdraws the goal of a creator that is down.
@@ -188,12 +208,14 @@ async fn repair(services: &Arc<Services>, service: &ServiceId) -> Result<()> {
     if !is_current || !is_possible(services, &desired, &work).await {
         return Ok(());
     }
-    inventories.check_not_moving(&desired.name, |moving| {
+    inventories.check_not_moving(desired.name(), |moving| {
         containers.iter().any(|own| moving.has_container(own.key()))
     })?;
     for known in &containers {
         if work.stopped.contains(&known.id) {
             start(services, known).await?;
+        } else if work.running.contains(&known.id) {
+            stop(services, known).await?;
         } else if work.surplus.contains(&known.id) && site.cluster.has_quorum() {
             tracing::warn!(
                 container = known.name.as_str(),
@@ -214,8 +236,8 @@ async fn repair(services: &Arc<Services>, service: &ServiceId) -> Result<()> {
     let roll_out = async {
         let is_superseded = |known: &&ContainerSummary| {
             known.is_from_client()
-                && !desired.versions.is_applied
-                && known.placed_at() > desired.versions.generation
+                && !desired.is_applied()
+                && known.placed_at() > desired.generation()
         };
         if containers.iter().any(is_superseded)
             || revision.creator.is_some_and(|node| node != site.local.node)
@@ -228,11 +250,10 @@ async fn repair(services: &Arc<Services>, service: &ServiceId) -> Result<()> {
         rollout.run(&turn).await.map(drop)
     };
     let result = roll_out.await.map_err(Error::from);
-    // A rollout that has begun has replaced the goal by its own.
-    if let Some(pending) = &desired.versions.pending {
-        inventories
-            .change_desired(service, |desired| desired.withdraw_pending(&pending.caller))
-            .await?;
+    // A rollout that has begun has stored its own goal.
+    if let Some(pending) = desired.pending() {
+        let intent = Intent::Withdraw(&pending.caller);
+        inventories.store_intent(service, intent).await?;
     }
     result
 }
@@ -252,6 +273,26 @@ async fn start(services: &Services, known: &ContainerSummary) -> Result<()> {
             has_started = started.is_ok(),
             "no client of the cluster has stopped this replica"
         );
+    }
+    inventories.refresh_containers(&[&known.id]).await
+}
+
+/// Stops a container of this node, unless a client is doing that, or has started its replica meanwhile.
+async fn stop(services: &Services, known: &ContainerSummary) -> Result<()> {
+    let (site, inventories, service) = (&services.site, &services.inventories, known.unit());
+    let container = site.local.inspect(&known.id).await?;
+    if !inventories.is_stopping(&container).await
+        && !inventories.desired(&service).should_run(known.number())
+    {
+        tracing::warn!(
+            container = known.name.as_str(),
+            "stops a replica that a command has stopped or removed"
+        );
+        let end = End::Stop(Parameters::default());
+        let _copies = workloads::before_end(inventories, known, &end, false).await?;
+        Inspected::new(inventories, &site.local, &container)
+            .end_run(Verb::Stop, &Parameters::default())
+            .await?;
     }
     inventories.refresh_containers(&[&known.id]).await
 }

@@ -71,10 +71,15 @@ pub(super) async fn begin(
         }));
     }
     Ok(spawn_operation(&site, |events| async move {
-        let scope = Scope::Replicas(
-            replicas.map_or_else(|| desired.numbers().count(), |count| count as usize),
-        );
-        revision.node = services.site.local.node;
+        let count = replicas.map_or_else(|| desired.numbers().count(), |count| count as usize);
+        let scope = match target {
+            Target::Earlier(request) => Scope::Deploy {
+                replicas: count,
+                confirm_data: request.confirm_data,
+            },
+            Target::Current(_) => Scope::Scale(count),
+        };
+        (revision.node, revision.is_interrupted) = (services.site.local.node, false);
         let rollout = Rollout::of_stored(services, &desired, revision, scope, Some(events)).await?;
         let spec = rollout
             .template
@@ -134,7 +139,7 @@ async fn select<'a>(
         }
     }
     // After an interrupted `up`, the version before that is still the current revision.
-    let is_interrupted = !desired.versions.is_applied
+    let is_interrupted = !desired.is_applied()
         && containers
             .iter()
             .any(|known| known.revision() != all[0].id && known.placed_at() > all[0].generation);
@@ -179,7 +184,7 @@ impl Rollout {
             None => CallerKind::Repair,
         };
         let call = site.open_call(Caller::new(site.local.node, kind));
-        let name_pattern = desired.versions.name_pattern.clone();
+        let name_pattern = desired.name_pattern().to_owned();
         Ok(Self {
             services,
             service,

@@ -2,6 +2,7 @@
 //!
 //! The goal is stored first, and all new containers are created under temporary names. So an error up to there changes nothing that
 //! runs. They then get the suffix `next`. If this node dies at any point, another one finishes the rollout.
+//! [`intents`](super::intents) has the changes of the desired state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,23 +23,37 @@ use crate::docker::labels;
 use crate::images::ClusterImage;
 use crate::inventory::Inventories;
 use crate::model::{
-    AnyContainer, ContainerSummary, DesiredState, Member, Order, PendingRollout, Place, ServiceId,
-    StoredRevision,
+    AnyContainer, ContainerSummary, DesiredState, Member, Order, Place, ServiceId, StoredRevision,
 };
 use crate::services::creation::{self, Created};
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::{groups, listing, members, readiness, sidecars};
-use crate::services::revisions::{Template, custody, recorder};
+use crate::services::revisions::{Template, recorder};
 use crate::services::{Services, ports, start, workloads};
 use crate::transport::{Engine, Lease, OpenCall, RETRY_INTERVAL};
 
-/// The replicas that a rollout concerns.
+/// What a rollout changes in the desired state.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Scope {
-    /// The service gets this number of them, and the revision becomes its current one.
-    Replicas(usize),
-    /// Those that differ from the desired state, which stays as it is.
+    /// The revision becomes the current one, with this number of replicas.
+    Deploy {
+        replicas: usize,
+        /// Whether it may start on data that a later revision might have converted.
+        confirm_data: bool,
+    },
+    /// The current revision gets this number of replicas.
+    Scale(usize),
+    /// Nothing. The rollout replaces the replicas that differ from the desired state.
     Repair,
+}
+
+impl Scope {
+    pub(super) const fn replicas(self) -> Option<usize> {
+        match self {
+            Self::Deploy { replicas, .. } | Self::Scale(replicas) => Some(replicas),
+            Self::Repair => None,
+        }
+    }
 }
 
 pub(super) struct Rollout {
@@ -81,6 +96,7 @@ impl Rollout {
         let (services, mut applied) = (&*self.services, empty_result(&self.service));
         let members = listing::list(&services.inventories, &self.service).await?;
         self.check_changeable(&members)?;
+        applied.warnings.extend(self.check_revision()?);
         let (differences, mut earlier) = (self.compare(&members), Vec::new());
         let new_network = provisions::own_network(&self.template.settings)
             .filter(|name| !services.site.is_cluster_network(name));
@@ -99,24 +115,19 @@ impl Rollout {
         Ok(applied)
     }
 
-    fn is_applied(&self) -> bool {
+    pub(super) fn is_applied(&self) -> bool {
         self.template.settings.labels().is_applied()
     }
 
-    fn desired(&self) -> DesiredState {
+    pub(super) fn desired(&self) -> DesiredState {
         self.services.inventories.desired(&self.service)
-    }
-
-    async fn change_desired(&self, change: impl Fn(&mut DesiredState)) -> Result<()> {
-        let inventories = &self.services.inventories;
-        Ok(inventories.change_desired(&self.service, change).await?)
     }
 
     fn compare<'m>(&self, members: &'m [Member]) -> Differences<'m> {
         let revision = &self.revision.id;
-        match self.scope {
-            Scope::Replicas(replicas) => Goal { revision, replicas }.compare(members),
-            Scope::Repair => Differences::for_repair(&self.desired(), revision, members),
+        match self.scope.replicas() {
+            Some(replicas) => Goal { revision, replicas }.compare(members),
+            None => Differences::for_repair(&self.desired(), revision, members),
         }
     }
 
@@ -146,16 +157,18 @@ impl Rollout {
         driver.observer = Some(&observer);
         let members = self.settle(&mut driver).await?;
         recorder::catch_up(&self.services, &self.service).await;
-        let differences = self.compare(&members);
+        applied.warnings.extend(self.check_revision()?);
+        let (differences, keeps_revision) = (self.compare(&members), self.keeps_revision());
         let prepare = async {
             let requests = self.requests(&differences).await?;
             if differences.has_changes() {
-                self.store_goal().await?;
+                self.store_goal(keeps_revision).await?;
             }
-            self.create_all(requests, turn).await
+            let created = self.create_all(requests, turn).await?;
+            Ok((self.announce_start_on_data(&created).await?, created))
         };
-        let created = match prepare.await {
-            Ok(created) => created,
+        let (is_in_history, created) = match prepare.await {
+            Ok(prepared) => prepared,
             Err(error) => return Err(self.give_up(error).await),
         };
         created
@@ -166,14 +179,19 @@ impl Rollout {
             Ok(members) => members,
             // Some replicas can have the new revision, so the goal stays until the others have it, too.
             Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
-            Err(error) => return Err(self.give_up(error).await),
+            Err(error) => {
+                if is_in_history && error.kind() == ErrorKind::RolledBack {
+                    self.undo_start_on_data(&created).await;
+                }
+                return Err(self.give_up(error).await);
+            }
         };
         let is_replica = |member: &&Member| {
             let mut removed = differences.surplus.iter().chain(&differences.duplicates);
             member.place == Place::Current && removed.all(|other| other.key != member.key)
         };
         let replicas = Vec::from_iter(members.iter().filter(is_replica));
-        self.commit(&replicas).await?;
+        self.commit(&replicas, keeps_revision).await?;
         // The deploy has not waited for the replicas that it could not have rolled back.
         let is_unconfirmed = |member: &&Member| {
             let is_new = created.iter().any(|new| new.plan.placed.key == member.key);
@@ -223,77 +241,6 @@ impl Rollout {
             self.dismiss(&differences.surplus).await?;
         }
         Ok(members)
-    }
-
-    /// Stores the goal, so that another node can finish the rollout.
-    async fn store_goal(&self) -> Result<()> {
-        let Scope::Replicas(replicas) = self.scope else {
-            return Ok(());
-        };
-        if self.services.inventories.has_desired_states() {
-            custody::store_template(&self.services.site, &self.service, &self.template).await?;
-        }
-        let pending = PendingRollout {
-            revision: self.revision.clone(),
-            replicas,
-            caller: self.call.caller.clone(),
-        };
-        let store = |desired: &mut DesiredState| {
-            desired.assign_manager(self.is_applied(), &self.name_pattern);
-            desired.change_versions(|versions| versions.pending = Some(pending.clone()));
-        };
-        self.change_desired(store).await
-    }
-
-    /// Withdraws the stored goal after an error, and returns that. A repair then restores the current revision where that is necessary.
-    async fn give_up(&self, error: Error) -> Error {
-        let withdraw = |desired: &mut DesiredState| desired.withdraw_pending(&self.call.caller);
-        // After a failure of this, the next attempt at the goal withdraws it.
-        let _ = self.change_desired(withdraw).await;
-        error
-    }
-
-    /// Makes the revision the current one, with these replicas.
-    async fn commit(&self, replicas: &[&Member]) -> Result<()> {
-        let (services, desired) = (&*self.services, self.desired());
-        let numbers = BTreeSet::from_iter(replicas.iter().map(|member| member.number));
-        let has_template = desired
-            .kept_revisions()
-            .any(|stored| stored.template == self.revision.template);
-        let is_current = desired.current().map(|current| &current.template)
-            == (!numbers.is_empty()).then_some(&self.revision.template)
-            && desired.numbers().eq(numbers.iter().copied())
-            && numbers.iter().all(|number| desired.should_run(*number))
-            && (desired.versions.pending.is_none() && desired.overruled().is_none());
-        if is_current
-            || matches!(self.scope, Scope::Repair)
-            || !services.inventories.has_desired_states()
-        {
-            return Ok(());
-        }
-        if !has_template && !numbers.is_empty() {
-            custody::store_template(&services.site, &self.service, &self.template).await?;
-        }
-        let commit = |desired: &mut DesiredState| {
-            if numbers.is_empty() {
-                return desired.remove();
-            }
-            desired.assign_manager(self.is_applied(), &self.name_pattern);
-            desired.push_revision(StoredRevision {
-                generation: desired.next_generation(),
-                deployed_at: labels::now() / 1_000_000_000,
-                image_nodes: custody::first_image_nodes(replicas.iter().map(|member| member.node)),
-                ..self.revision.clone()
-            });
-            (desired.versions.pending, desired.versions.is_suspended) = (None, false);
-            desired.reset_replicas(numbers.iter().copied());
-        };
-        self.change_desired(commit).await?;
-        let (shared, service) = (Arc::clone(&self.services), self.service.clone());
-        services
-            .site
-            .spawn(async move { custody::notify(&shared, &service).await });
-        Ok(())
     }
 
     /// Waits until the other members of its group are ready, if the rollout replaces a container.

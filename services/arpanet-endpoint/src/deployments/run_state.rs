@@ -10,12 +10,13 @@ use futures_util::future::join_all;
 
 use super::rollout::{empty_result, require_ready, send_event};
 use super::{Events, history, spawn_operation, state};
-use crate::model::{DesiredState, Member, Place, RunState, ServiceId};
+use crate::inventory::Deferred;
+use crate::model::{Intent, Member, Place, RunState, ServiceId};
 use crate::services::Services;
 use crate::services::relocation::failover;
 use crate::services::replacement::driver::Driver;
 use crate::services::start::Inspected;
-use crate::transport::{ClusterLock, Parameters, Verb};
+use crate::transport::{ClusterLock, Engine, Parameters, Verb};
 
 /// Returns when it is this call's turn. `verb` is a stop or a restart.
 pub(super) async fn begin(
@@ -69,55 +70,39 @@ impl Call<'_> {
         Ok(replicas)
     }
 
-    async fn store(&self, numbers: &[u32], state: RunState) -> Result<()> {
-        let change = |desired: &mut DesiredState| {
-            // Another node would otherwise continue the rollout of a caller that has ended, and start all replicas.
-            if let Some(goal) = desired
-                .versions
-                .pending
-                .clone()
-                .filter(|_| state == RunState::Stopped(0))
-            {
-                desired.withdraw_pending(&goal.caller);
-            }
-            numbers
-                .iter()
-                .for_each(|number| desired.set_run_state(*number, state));
-        };
-        Ok(self
-            .services
-            .inventories
-            .change_desired(self.service, change)
-            .await?)
-    }
-
     async fn stop_all(&self, replicas: &[Member], applied: &mut Applied) -> Result<()> {
-        // This comes first, so that no node repairs what the further steps stop.
-        let numbers = Vec::from_iter(self.services.inventories.desired(self.service).numbers());
-        self.store(&numbers, RunState::Stopped(0)).await?;
-        for member in replicas.iter().filter(|member| member.is_running) {
-            applied.changes.push(change(member, ChangeKind::Stop));
-            if member.is_lost {
-                let name = &member.replica;
-                let node = self.services.site.nodes().name(member.node);
+        let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
+        let (mut deferred, mut live, mut lost) = (Deferred::default(), Vec::new(), Vec::new());
+        for member in replicas {
+            if member.is_running {
+                applied.changes.push(change(member, ChangeKind::Stop));
+            }
+            if let Some(engine) = nodes.engine(member.node).filter(|_| !member.is_lost) {
+                live.push(self.stop(engine, member));
+                continue;
+            }
+            deferred.stop(member.node, &member.key);
+            lost.extend(nodes.container(&member.id).map(|(_, known)| known));
+            if member.is_running {
+                let (name, node) = (&member.replica, nodes.name(member.node));
                 applied.warnings.push(format!(
                     "{name} can still run, and stops when {node} returns"
                 ));
             }
         }
-        let stops = Vec::from_iter(replicas.iter().map(|member| self.stop(member)));
-        join_all(stops).await.into_iter().collect()
+        // This comes first, so that no node repairs what the further steps stop.
+        let intent = Intent::SetAll(RunState::Stopped(0));
+        inventories
+            .store_command(Some((self.service, intent)), deferred)
+            .await?;
+        for known in lost {
+            failover::cancel(&nodes, known).await?;
+        }
+        join_all(live).await.into_iter().collect()
     }
 
-    async fn stop(&self, member: &Member) -> Result<()> {
-        let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
-        let Some(engine) = nodes.engine(member.node).filter(|_| !member.is_lost) else {
-            inventories.stop_later(member.node, &member.key).await?;
-            if let Some((_, known)) = nodes.container(&member.id) {
-                failover::cancel(&nodes, known).await?;
-            }
-            return Ok(());
-        };
+    async fn stop(&self, engine: &Engine, member: &Member) -> Result<()> {
+        let inventories = &self.services.inventories;
         if member.is_running {
             self.report(ApplyStage::Stopping, member);
         }
@@ -133,14 +118,19 @@ impl Call<'_> {
             let nodes = self.services.site.nodes();
             let engine = nodes.live_engine(member.node)?;
             let container = engine.inspect(&member.id).await?;
-            self.store(&[member.number], RunState::Running).await?;
-            self.report(ApplyStage::Starting, member);
-            if container.is_running() {
-                let replica = Inspected::new(inventories, engine, &container);
-                replica
-                    .end_run(Verb::Restart, &Parameters::default())
-                    .await?;
-            }
+            let restart = async {
+                self.report(ApplyStage::Starting, member);
+                if container.is_running() {
+                    let replica = Inspected::new(inventories, engine, &container);
+                    replica
+                        .end_run(Verb::Restart, &Parameters::default())
+                        .await?;
+                }
+                Ok(())
+            };
+            inventories
+                .with_run_state(&container, RunState::Running, Box::pin(restart))
+                .await?;
             let hint = "the further replicas were not restarted; correct the cause, or apply another version";
             require_ready(inventories, engine, member, hint).await?;
             self.report(ApplyStage::Serving, member);
@@ -151,6 +141,8 @@ impl Call<'_> {
             };
             applied.changes.push(change(member, kind));
         }
-        Ok(())
+        // A repair creates the replicas whose stopped containers were pruned.
+        let intent = Intent::SetAll(RunState::Running);
+        Ok(inventories.store_intent(self.service, intent).await?)
     }
 }

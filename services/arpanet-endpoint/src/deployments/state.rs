@@ -8,15 +8,21 @@ use sha2::{Digest, Sha256};
 
 use crate::docker::{Labels, labels};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, ContainerSummary, DataKind, Member, Place, ServiceId};
+use crate::model::{
+    AnyContainer, ContainerSummary, DataKind, DesiredState, Member, Place, ServiceId,
+};
 
 /// Returns the version of a service with these containers. A successor with the revision of its predecessor does not change it.
-pub(super) fn version(members: &[Member]) -> String {
+pub(super) fn version(members: &[Member], desired: Option<&DesiredState>) -> String {
     let enlisted = members
         .iter()
         .filter(|member| member.place != Place::Temporary);
-    let replicas =
+    let mut replicas =
         BTreeSet::from_iter(enlisted.map(|own| format!("{} {}\n", own.replica, own.config_hash)));
+    // A service of `apply` also exists without containers, as after a prune.
+    if let Some(desired) = desired.filter(|own| own.is_applied() && replicas.is_empty()) {
+        replicas.extend(desired.current().map(|current| current.id.clone()));
+    }
     match replicas.is_empty() {
         true => Deployment::ABSENT.to_owned(),
         false => hex::encode(&Sha256::digest(String::from_iter(replicas))[..8]),
@@ -100,11 +106,14 @@ pub(super) fn list(inventories: &Inventories) -> Vec<Deployment> {
             images.insert((node.address, known.name.as_str()), known.image.as_str());
         }
     }
-    let mut commands = commands(inventories);
+    let (mut commands, desired) = (commands(inventories), inventories.all_desired());
     let describe = |service: ApplicationService| {
         let mut deployment = Deployment::absent(&service.name);
         deployment.commands = commands.remove(&service.name).unwrap_or_default();
-        deployment.version = version(&members.remove(&service.name).unwrap_or_default());
+        deployment.version = version(
+            &members.remove(&service.name).unwrap_or_default(),
+            desired.get(&service.name),
+        );
         deployment.manager = if service.is_applied {
             Manager::Api
         } else {

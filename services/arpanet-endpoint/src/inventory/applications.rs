@@ -243,11 +243,19 @@ fn summarize(snapshot: &Snapshot) -> Applications {
     let containers = by_service(entries.iter().map(|entry| entry.container));
     let mut conditions = BTreeMap::new();
     for (name, state) in &desired {
-        for difference in state.compare(containers.get(name).map_or(&[], Vec::as_slice)) {
+        let own = containers.get(name).map_or(&[][..], Vec::as_slice);
+        let absent = state.absent(own.iter().map(|known| known.number()));
+        for number in absent.filter(|_| !snapshot.lacks_inventories) {
+            // A stopped service of `apply` outlasts a prune of its containers.
+            let condition = match state.should_run(number) {
+                true => Condition::caused(ServingState::Lost, Cause::Missing),
+                false if state.is_applied() => Condition::new(ServingState::Stopped),
+                false => continue,
+            };
+            stand_ins.extend(stand_in(state, number, snapshot.local).zip(Some(condition)));
+        }
+        for difference in state.compare(own) {
             match difference {
-                Difference::Missing(number) if !snapshot.lacks_inventories => {
-                    stand_ins.extend(stand_in(state, number, snapshot.local))
-                }
                 Difference::Stopped(known) | Difference::Outdated(known) => {
                     _ = conditions.insert(&known.id, difference)
                 }
@@ -284,12 +292,9 @@ fn summarize(snapshot: &Snapshot) -> Applications {
             _ => {}
         }
     }
-    let missing = Condition::caused(ServingState::Lost, Cause::Missing);
-    entries.extend(
-        stand_ins
-            .iter()
-            .map(|own| Entry::new(own.node, &own.container, missing.clone())),
-    );
+    for (own, condition) in &stand_ins {
+        entries.push(Entry::new(own.node, &own.container, condition.clone()));
+    }
     let mut services = BTreeMap::<_, Vec<_>>::new();
     for entry in entries {
         if let Some(service) = entry.container.service() {

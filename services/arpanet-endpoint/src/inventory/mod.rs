@@ -40,19 +40,21 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
 use self::crashes::Crashes;
+use self::desired::copies::OwnCopies;
 use self::engine_health::EngineHealth;
 use self::last_seen::LastSeen;
 use self::local::LocalInventory;
 use self::queue::Queue;
 use self::records::Records;
-use crate::docker::{ContainerIdBuf, ContainerKey, ContainerKeyBuf, labels};
+use crate::docker::{ContainerIdBuf, ContainerKeyBuf};
 use crate::error::{Error, Result};
 use crate::images::ImageCatalog;
-use crate::model::{Caller, Capability, DesiredState, DesiredStates, EngineInfo};
+use crate::model::{Caller, Capability, EngineInfo};
 use crate::model::{Inventory, Removal, Removals, Stop, Transfer, Transfers, Vanished};
 use crate::transport::{Nodes, Site, state_file};
 
 pub(crate) use self::claims::{Claims, Owner};
+pub(crate) use self::desired::commands::Deferred;
 pub(crate) use self::lookup::{Found, LostContainer};
 pub(crate) use self::publisher::COPIES_DIRECTORY;
 
@@ -75,8 +77,8 @@ pub(crate) struct StoredState {
     /// The oldest settlement is first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     settled: Vec<String>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    desired: Arc<DesiredStates>,
+    #[serde(skip_serializing_if = "OwnCopies::is_empty")]
+    desired: OwnCopies,
 }
 
 impl StoredState {
@@ -162,11 +164,7 @@ impl Inventories {
         let capability = inventory.info.as_ref().map(EngineInfo::capability);
         if capability.is_some_and(|own| own < Capability::DESIRED_STATE) {
             // An earlier release has run on this node since it has stored these states.
-            let suspend = |state: &mut StoredState| {
-                let states = Arc::make_mut(&mut state.desired).values_mut();
-                states.for_each(DesiredState::suspend)
-            };
-            stored.change(suspend).await?;
+            stored.change(|state| state.desired.suspend()).await?;
         }
         stored.get().apply_to(&mut inventory);
         inventory.stuck_removals.clear();
@@ -201,7 +199,7 @@ impl Inventories {
         tracker::start(Arc::clone(&inventories), peers).await?;
         site.spawn(engine_health::run(Arc::clone(&inventories)));
         site.spawn(vanished::follow(Arc::clone(&inventories)));
-        site.spawn(desired::follow(Arc::clone(&inventories)));
+        site.spawn(desired::copies::follow(Arc::clone(&inventories)));
         site.spawn(callers::follow(Arc::clone(&inventories)));
         site.spawn(publisher::run(Arc::clone(&inventories), images));
         Ok(inventories)
@@ -239,18 +237,6 @@ impl Inventories {
                 && !own.settled.contains(&stop.id)
         });
         Removals { pending, stops }
-    }
-
-    /// Has the container with this key stopped when its unreachable node returns.
-    pub(crate) async fn stop_later(&self, node: NodeAddr, key: &ContainerKey) -> Result<()> {
-        let (id, key) = (labels::new_id(), key.to_owned());
-        self.change(|state| state.stops.extend([Stop { id, node, key }]))
-            .await
-    }
-
-    /// Has a container of an unreachable node removed when that returns.
-    pub(crate) async fn remove_later(&self, removal: Removal) -> Result<()> {
-        self.change(|state| state.removals.extend([removal])).await
     }
 
     pub(crate) fn transfers(&self) -> Transfers {

@@ -220,7 +220,7 @@ fn urgent_parts(inventory: &Inventory) -> impl PartialEq {
     } = inventory;
     // Only the services of `apply` are repaired, so only their earlier states could bring a container back.
     let mut repaired = Vec::from_iter(desired.values());
-    repaired.retain(|state| state.versions.is_applied || !state.exists());
+    repaired.retain(|state| state.is_enforced());
     let with_data = Vec::from_iter(containers.values().filter(|known| known.data.is_some()));
     let data = (with_data, volumes, paths, transfers);
     let commands = (removals, stops, settled, repaired);

@@ -369,7 +369,7 @@ impl Inventories {
 
 /// Publishes the records that have changed. After a failure or a cancellation, the next call
 /// repeats the writes.
-async fn publish(inventories: &Inventories, local: &mut LocalInventory) -> Result<()> {
+pub(super) async fn publish(inventories: &Inventories, local: &mut LocalInventory) -> Result<()> {
     if let Some(info) = &mut local.inventory.info {
         info.is_hidden = inventories.site.is_hidden();
         info.probed_fault = inventories.health.lock().fault();

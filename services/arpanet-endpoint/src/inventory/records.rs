@@ -193,7 +193,7 @@ pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inv
         kept_networks: items(records, "kept-networks").collect(),
         vanished: by_key(vanished, |report| &report.id),
         settled: items(records, "settled").collect(),
-        desired: by_key(desired, |state| &state.name).into(),
+        desired: by_key(desired, DesiredState::name).into(),
     }
 }
 

@@ -243,7 +243,7 @@ impl Tracker {
     /// Makes sure that the desired states of another node outlast a change of its inventory.
     fn keep_desired_states(&self, node: NodeAddr, old: &Inventory, new: &Inventory) {
         let is_kept = |copy: &&DesiredState| {
-            let later = new.desired.get(&copy.name);
+            let later = new.desired.get(copy.name());
             later.is_some_and(|later| later == *copy || later.includes(copy))
         };
         let dropped = Vec::from_iter(old.desired.values().filter(|copy| !is_kept(copy)).cloned());

@@ -21,6 +21,12 @@ fn id_of(container: &ContainerSummary, joined: i64) -> String {
     format!("{:.12}-{joined}", container.id)
 }
 
+/// Returns the id that the disappearance of a node's container would have, if that [`matters`].
+pub(super) fn id_on(node: &Node, container: &ContainerSummary) -> Option<String> {
+    let info = node.info().filter(|_| matters(container))?;
+    Some(id_of(container, info.joined))
+}
+
 /// Whether the disappearance of a container is a problem.
 pub(super) fn matters(container: &ContainerSummary) -> bool {
     container.data.is_some() && container.is_in_cluster() && container.service().is_some()
@@ -63,6 +69,16 @@ pub(super) fn unsettled_in<'a>(inventories: &[&'a Inventory]) -> Vec<&'a Vanishe
     reports
 }
 
+impl StoredState {
+    pub(super) fn settle(&mut self, ids: BTreeSet<String>) {
+        self.vanished.retain(|id, _| !ids.contains(id));
+        self.settled.retain(|id| !ids.contains(id));
+        self.settled.extend(ids);
+        let surplus = self.settled.len().saturating_sub(MAX_SETTLED);
+        self.settled.drain(..surplus);
+    }
+}
+
 impl Inventories {
     /// Describes the disappearance of a container of this node.
     pub(super) fn describe_loss(&self, container: &ContainerSummary) -> Vanished {
@@ -89,14 +105,7 @@ impl Inventories {
     }
 
     pub(crate) async fn settle(&self, ids: BTreeSet<String>) -> Result<()> {
-        let settle = |state: &mut StoredState| {
-            state.vanished.retain(|id, _| !ids.contains(id));
-            state.settled.retain(|id| !ids.contains(id));
-            state.settled.extend(ids);
-            let surplus = state.settled.len().saturating_sub(MAX_SETTLED);
-            state.settled.drain(..surplus);
-        };
-        self.change(settle).await
+        self.change(|state| state.settle(ids)).await
     }
 
     /// Records that a client has removed a container. Its node can fail, or be forgotten, before it has published that.
@@ -105,8 +114,8 @@ impl Inventories {
         node: &Node,
         container: &ContainerSummary,
     ) -> Result<()> {
-        match node.info().filter(|_| matters(container)) {
-            Some(info) => self.settle([id_of(container, info.joined)].into()).await,
+        match id_on(node, container) {
+            Some(id) => self.settle([id].into()).await,
             None => Ok(()),
         }
     }

@@ -118,8 +118,8 @@ async fn place_and_create(
 ) -> Result<Created> {
     // The desired state compares the time in the key with its generations.
     let service = ServiceId::of(&survey.facts.request.name, survey.facts.request.labels());
-    let generation = services.inventories.desired(&service).next_generation();
-    let key = ContainerKeyBuf(labels::id_at(generation));
+    let desired = services.inventories.desired(&service);
+    let key = ContainerKeyBuf(labels::id_at(desired.next_generation(labels::now())));
     // Each plan must count the containers of those before, so they are made one at a time.
     let plan = {
         let mut creations = services.creations.lock();

@@ -21,6 +21,7 @@ mod forecast;
 mod global;
 mod groups;
 mod image_volumes;
+mod intents;
 mod interruptions;
 mod label_changes;
 mod lists;

@@ -18,7 +18,7 @@ pub struct Unrecorded<'a> {
 impl<'a> Unrecorded<'a> {
     /// Returns `None` if the state has everything.
     pub fn find(desired: &DesiredState, containers: &[&'a ContainerSummary]) -> Option<Self> {
-        if desired.versions.pending.is_some() {
+        if desired.pending().is_some() {
             return None;
         }
         let has_started =
@@ -30,11 +30,12 @@ impl<'a> Unrecorded<'a> {
         });
         let newest = replicas.clone().max_by_key(|known| known.placed_at())?;
         let (revision, is_applied) = (newest.revision(), newest.labels().is_applied());
-        let has_same_manager = desired.versions.is_applied == is_applied;
+        let has_same_manager = desired.is_applied() == is_applied;
         let source = match desired.current().filter(|_| has_same_manager) {
             None => Some(newest),
+            Some(current) if current.is_superseded_on_data(newest) => Some(newest),
             Some(current) if current.id != revision && is_applied => {
-                (desired.versions.is_suspended || desired.predates(newest)).then_some(newest)
+                (desired.is_suspended() || desired.predates(newest)).then_some(newest)
             }
             Some(current) if current.id != revision => replicas
                 .clone()

@@ -20,5 +20,7 @@ impl Capability {
     pub const DESIRED_STATE: Self = Self(5);
     /// Version 0.1.5 also confines containers, and serves the API of its agent to containers.
     pub const CONFINEMENT: Self = Self(6);
-    pub const LATEST: Self = Self::CONFINEMENT;
+    /// Version 0.1.6 keeps goals apart from the history, and stores the commands of a node whose disk is full.
+    pub const INTENTS: Self = Self(7);
+    pub const LATEST: Self = Self::INTENTS;
 }

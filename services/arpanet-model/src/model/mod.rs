@@ -28,8 +28,8 @@ pub use self::capability::Capability;
 pub use self::condition::{Condition, Defect};
 pub use self::data::{DISPOSABLE_HINT, Data, DataKind, data_of};
 pub use self::desired::{
-    DesiredState, DesiredStates, Difference, NUMBER_MARK, PendingRollout, RunState, StoredRevision,
-    by_service, merge_states, name_pattern, replica_name,
+    DesiredState, DesiredStates, Difference, Intent, NUMBER_MARK, Observation, PendingRollout,
+    RunState, StoredRevision, by_service, merge_states, name_pattern, replica_name,
 };
 pub use self::files::{CopiedFiles, Original, PathLocation, ProjectFiles, Readiness};
 pub use self::identity::{

@@ -21,7 +21,7 @@ use crate::docker::{Container, ContainerId, ContainerName, Json, labels};
 use crate::error::Result;
 use crate::files::uploads;
 use crate::model::{AnyContainer, EngineInfo, Member, Place, split_temporary_of, temporary_name};
-use crate::model::{Caller, CallerKind, ContainerSummary, RunState};
+use crate::model::{Caller, CallerKind, ContainerSummary};
 use crate::services::builder::NoteHook;
 use crate::services::replacement::ending::{self, End};
 use crate::services::replacement::members;
@@ -55,13 +55,12 @@ fn is_recreation(nodes: &Nodes, container: &dyn AnyContainer, client: Client) ->
     successors.any(|known| known.replica() == container.replica() && is_own_successor(known))
 }
 
-/// Records a client's stop of a container in the desired state, unless the client replaces it.
-pub(super) async fn note_stop(
+/// Whether a client's stop of a container is a step of its replacement, so that its replica should keep running.
+pub(super) fn stops_for_successor(
     api: &DockerApi,
-    container: &(dyn AnyContainer + Sync),
+    container: &dyn AnyContainer,
     client: Client,
-    caller: Option<&Caller>,
-) {
+) -> bool {
     let nodes = api.services.site.nodes();
     let stops_first = |known: &ContainerSummary| {
         known.generation().is_none()
@@ -69,13 +68,7 @@ pub(super) async fn note_stop(
                 .predecessor()
                 .is_some_and(|id| container.id().starts_with(id))
     };
-    if !nodes.containers().any(stops_first) && !is_recreation(&nodes, container, client) {
-        let state = RunState::Stopped(caller.map_or(0, Caller::digest));
-        api.services
-            .inventories
-            .note_run_state(container, state)
-            .await;
-    }
+    nodes.containers().any(stops_first) || is_recreation(&nodes, container, client)
 }
 
 /// Prepares the stop or the removal of an inspected container. Returns false if the request needs no further action.

@@ -9,8 +9,8 @@ use super::original;
 use crate::api::{Client, DockerApi, compose};
 use crate::docker::{Container, Json, labels};
 use crate::error::{Error, Result};
-use crate::inventory::LostContainer;
-use crate::model::{AnyContainer, ContainerSummary, Defect, Removal};
+use crate::inventory::{Deferred, LostContainer};
+use crate::model::{AnyContainer, ContainerSummary, Defect, Removal, RunState};
 use crate::services::relocation::failover;
 use crate::transport::response::{self, full_body};
 use crate::transport::{Change, Node, Nodes, Reply, Request, Response};
@@ -111,11 +111,17 @@ pub(super) async fn respond(
         "wait" if !lost.serves && (is_stateless || !container.is_running) => Ok(exit_status()),
         // Compose stops a container before it replaces it.
         "stop" if is_stateless => {
-            compose::note_stop(api, container, Client::of(request), None).await;
+            let mut deferred = Deferred::default();
             if !is_dismissed {
-                inventories
-                    .stop_later(node.address, container.key())
-                    .await?;
+                deferred.stop(node.address, container.key());
+            }
+            match compose::stops_for_successor(api, container, Client::of(request)) {
+                true => inventories.store_command(None, deferred).await?,
+                false => {
+                    inventories
+                        .store_run_state(container, RunState::Stopped(0), deferred)
+                        .await?
+                }
             }
             failover::cancel(&nodes, container).await?;
             Ok(response::done())
@@ -137,9 +143,9 @@ pub(super) async fn respond(
             // `compose rm -f` forces the removal of the containers that it takes for stopped.
             removal.only_if_stopped =
                 !(container.is_running || is_dismissed || (is_forced && is_stateless));
-            inventories.remove_later(removal).await?;
-            inventories.settle_removed(node, container).await?;
-            inventories.note_client_removal(container).await;
+            let mut deferred = Deferred::default();
+            deferred.remove(lost, removal);
+            inventories.store_removal(container, deferred).await?;
             Ok(response::done())
         }
         _ => Err(lost.unreachable()),

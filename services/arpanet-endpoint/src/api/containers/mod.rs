@@ -1,6 +1,7 @@
 //! The routes of containers. Lists are merged, and calls that name a container go to its engine.
 
 pub(super) mod create;
+mod ending;
 pub(super) mod exec;
 mod list;
 pub(super) mod lost;
@@ -23,7 +24,7 @@ use super::{Client, DockerApi, compose};
 use crate::docker::{Container, ContainerName, Json, Status, is_stop_signal};
 use crate::error::Result;
 use crate::files::{copies, uploads};
-use crate::inventory::{Found, Inventories};
+use crate::inventory::{Deferred, Found, Inventories};
 use crate::model::{AnyContainer, Place, RunState};
 use crate::services::replacement::ending::End;
 use crate::services::replacement::groups;
@@ -31,8 +32,8 @@ use crate::services::replacement::readiness::IsMarkedReady;
 use crate::services::start::Inspected;
 use crate::services::workloads;
 use crate::transport::{
-    ClusterLock, Engine, Parameters, RETRY_INTERVAL, RemovalOptions, Reply, Request, Response,
-    Site, Verb, can_be_race, proxy, response,
+    ClusterLock, Engine, Parameters, RETRY_INTERVAL, Reply, Request, Response, Site, Verb,
+    can_be_race, proxy, response,
 };
 
 /// The actions that an engine accepts only with `POST`. The endpoint applies some of them itself.
@@ -223,7 +224,7 @@ async fn call_live(
     mut request: Request,
 ) -> Result<Response> {
     let (site, inventories) = (&api.services.site, &api.services.inventories);
-    let (parameters, is_forced) = (request.parameters(), request.query.is_true("force"));
+    let parameters = request.parameters();
     let live = Inspected::new(inventories, engine, &container);
     let client = Client::of(&request);
     if ["restart", "kill", "pause", "unpause"].contains(&action)
@@ -250,28 +251,35 @@ async fn call_live(
                 &parameters,
                 client,
             ));
-            let (change, ()) = tokio::join!(
-                start,
-                inventories.note_run_state(&container, RunState::Running)
-            );
-            Ok(change?.into_response())
+            let change = inventories.with_run_state(&container, RunState::Running, start);
+            Ok(change.await?.into_response())
         }
         "restart" if container.place() == Place::Next => {
-            let deploy = groups::deploy(Arc::clone(inventories), engine.node, container, async {
-                Ok(())
-            });
-            site.complete(deploy).await.map(|()| response::done())
+            let deploy = groups::deploy(
+                Arc::clone(inventories),
+                engine.node,
+                container.clone(),
+                async { Ok(()) },
+            );
+            let deploy =
+                inventories.with_run_state(&container, RunState::Running, site.complete(deploy));
+            deploy.await.map(|()| response::done())
         }
         "restart" => {
-            let change = live.end_run(Verb::Restart, &parameters).await?;
-            inventories
-                .note_run_state(&container, RunState::Running)
-                .await;
-            Ok(change.into_response())
+            let restart = Box::pin(live.end_run(Verb::Restart, &parameters));
+            let change = inventories.with_run_state(&container, RunState::Running, restart);
+            Ok(change.await?.into_response())
         }
         "exec" | "kill" => {
-            if action == "kill" && is_stop_signal(request.query.get("signal")) {
-                compose::note_stop(api, &container, client, None).await;
+            // An engine refuses to kill a container that does not run.
+            if action == "kill"
+                && is_stop_signal(request.query.get("signal"))
+                && container.is_running()
+                && !compose::stops_for_successor(api, &container, client)
+            {
+                inventories
+                    .store_run_state(&container, RunState::Stopped(0), Deferred::default())
+                    .await?;
             }
             // Such a command often makes the program read its files again.
             let _ = copies::refresh_on(site, engine, &container, false).await;
@@ -282,28 +290,7 @@ async fn call_live(
                 _ => proxy::forward(site, engine, request).await,
             }
         }
-        "stop" => {
-            let end = End::Stop(parameters.clone());
-            let step = api
-                .commands
-                .begin_or_continue(container.labels(), client)
-                .await?;
-            compose::note_stop(
-                api,
-                &container,
-                client,
-                step.as_ref().map(|step| &step.caller),
-            )
-            .await;
-            if !compose::prepare_end(api, live, &end, client).await?
-                || step
-                    .as_ref()
-                    .is_some_and(|step| !step.note_stop(engine, &container))
-            {
-                return Ok(response::done());
-            }
-            Ok(live.end_run(Verb::Stop, &parameters).await?.into_response())
-        }
+        "stop" => ending::stop(api, engine, &container, parameters, client).await,
         "rename" => {
             let name = ContainerName::new(request.query.get("name").trim_start_matches('/'));
             let _step = api.commands.step(container.labels(), client).await?;
@@ -324,24 +311,7 @@ async fn call_live(
             uploads::forward(site, engine, container.id(), request).await
         }
         "" if !request.query.is_true("link") => {
-            let step = api.commands.step(container.labels(), client).await?;
-            let is_aside = async || match &step {
-                Some(step) => step.set_aside(engine, &container).await,
-                None => false,
-            };
-            if compose::prepare_end(api, live, &End::Removal { is_forced }, client).await?
-                && !is_aside().await
-            {
-                let options = RemovalOptions {
-                    force: is_forced,
-                    with_volumes: request.query.is_true("v"),
-                    is_prune: false,
-                };
-                let reference = request.path.trim_start_matches("/containers/");
-                engine.remove(reference, options).await?;
-            }
-            inventories.note_client_removal(&container).await;
-            Ok(response::done())
+            ending::remove(api, engine, &container, &request).await
         }
         _ => proxy::forward(site, engine, request).await,
     }

@@ -5,8 +5,8 @@ use super::list::is_selected;
 use super::lost;
 use crate::docker::Container;
 use crate::error::{Error, Result};
-use crate::inventory::{Inventories, LostContainer};
-use crate::model::{ContainerSummary, Vanished};
+use crate::inventory::{Deferred, Inventories, LostContainer};
+use crate::model::{AnyContainer, ContainerSummary, RunState, Vanished};
 use crate::transport::{Filters, Node, Response, response};
 
 /// Returns a stopped container without data in place of a vanished one, so that Compose replaces or removes it.
@@ -29,8 +29,11 @@ fn as_lost(vanished: &Vanished) -> LostContainer {
 }
 
 /// Returns the reports of containers with data, which know more than the desired states, and the other missing replicas.
-fn all(inventories: &Inventories) -> Vec<Vanished> {
-    let (reports, mut missing) = (inventories.vanished(), inventories.missing_replicas());
+fn all(inventories: &Inventories, with_stopped: bool) -> Vec<Vanished> {
+    let (reports, mut missing) = (
+        inventories.vanished(),
+        inventories.missing_replicas(with_stopped),
+    );
     let names = Vec::from_iter(reports.iter().map(|report| &report.container.name));
     missing.retain(|replica| !names.contains(&&replica.container.name));
     [reports, missing].concat()
@@ -45,7 +48,7 @@ pub(super) fn listed(inventories: &Inventories, filters: &Filters) -> Vec<Contai
         };
         is_selected(filters, &listed).then_some(listed)
     };
-    all(inventories).iter().filter_map(list).collect()
+    all(inventories, false).iter().filter_map(list).collect()
 }
 
 /// Returns `None` unless the reference means a vanished container. Its name does so only in a removal, and is otherwise free.
@@ -54,7 +57,7 @@ pub(super) async fn respond(
     reference: &str,
     action: &str,
 ) -> Option<Result<Response>> {
-    let mut all = all(inventories);
+    let mut all = all(inventories, true);
     all.retain(|Vanished { container, .. }| {
         (reference.len() >= 12 && container.id.starts_with(reference))
             || (action.is_empty() && container.name == reference)
@@ -69,10 +72,19 @@ pub(super) async fn respond(
         .with_hint("restore its data if necessary, and create it again, as docker compose up does");
     Some(match action {
         "" => {
-            inventories.note_client_removal(&vanished.container).await;
             let reports = all.iter().filter(|report| report.container.data.is_some());
-            let ids = reports.map(|report| report.id.clone()).collect();
-            inventories.settle(ids).await.map(|()| response::done())
+            let mut deferred = Deferred::default();
+            deferred
+                .settled
+                .extend(reports.map(|report| report.id.clone()));
+            let stored = inventories.store_removal(&vanished.container, deferred);
+            stored.await.map(|()| response::done())
+        }
+        // A repair would otherwise create the replica of a stopped service again.
+        "stop" if vanished.container.labels().is_applied() => {
+            let (container, state) = (&vanished.container, RunState::Stopped(0));
+            let stored = inventories.store_run_state(container, state, Deferred::default());
+            stored.await.map(|()| response::done())
         }
         "stop" => Ok(response::done()),
         "json" => {

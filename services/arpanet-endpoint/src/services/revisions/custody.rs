@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::{Template, images};
+use super::Template;
+use super::images::{self, Usage};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::model::{AnyContainer, EngineInfo, ServiceId, StoredRevision, stable_hash};
 use crate::services::Services;
@@ -198,8 +199,8 @@ pub(crate) async fn release(services: &Services) {
 /// Fetches the templates and the images that this node must keep.
 #[derive(Debug, Default)]
 pub(crate) struct Custody {
-    /// The time of the next check of each revision, by its template and whether it has the current image.
-    due: BTreeMap<(String, bool), Instant>,
+    /// The time of the next check of each revision, by its template and the usage of its image.
+    due: BTreeMap<(String, Usage), Instant>,
     /// The live nodes at the last pass. Their change can give this node further revisions.
     live: BTreeSet<NodeAddr>,
 }
@@ -215,11 +216,11 @@ impl Duty for Custody {
         }
         for state in services.inventories.all_desired().values() {
             for revision in state.history() {
-                let is_current = state.history()[0].image_id == revision.image_id;
-                let key = (revision.template.clone(), is_current);
+                let usage = Usage::of(state, revision);
+                let key = (revision.template.clone(), usage);
                 let due = match earlier.remove(&key).filter(|time| *time > Instant::now()) {
                     Some(time) => time,
-                    None => check(services, &state.service(), revision, is_current).await,
+                    None => check(services, &state.service(), revision, usage).await,
                 };
                 self.due.insert(key, due);
             }
@@ -233,9 +234,9 @@ async fn check(
     services: &Services,
     service: &ServiceId,
     revision: &StoredRevision,
-    is_current: bool,
+    usage: Usage,
 ) -> Instant {
-    let result = keep_share(services, service, revision, is_current).await;
+    let result = keep_share(services, service, revision, usage).await;
     if let Err(error) = &result {
         tracing::debug!(%error, %service, node = %services.site.local.name, "could not keep a revision");
     }
@@ -249,7 +250,7 @@ async fn keep_share(
     services: &Services,
     service: &ServiceId,
     revision: &StoredRevision,
-    is_current: bool,
+    usage: Usage,
 ) -> Result<()> {
     let (site, nodes) = (&services.site, services.site.nodes());
     let keeps_template = template_keepers(&nodes, service)
@@ -259,7 +260,7 @@ async fn keep_share(
         store_here(site, &fetch(site, service, revision).await?).await?;
     }
     match image_keepers(site, service, revision).contains(&site.local.node) {
-        true => images::keep(services, revision, is_current).await,
+        true => images::keep(services, revision, usage).await,
         false => Ok(()),
     }
 }

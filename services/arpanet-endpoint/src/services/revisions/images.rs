@@ -7,26 +7,47 @@ use crate::images::local::{self, untag};
 use crate::images::{ClusterImage, resolve};
 use crate::inventory::Owner;
 use crate::keepers;
-use crate::model::{AnyContainer, ContainerSummary, StoredRevision};
+use crate::model::{AnyContainer, ContainerSummary, DesiredState, StoredRevision};
 use crate::services::Services;
 use crate::transport::Node;
 
 /// The start of the tag that an image gets for a rollback if it has lost its name. The id of the revision follows.
 pub(crate) const TAG_PREFIX: &str = "arpanet2-revision:";
 
-/// Makes sure that this node's engine has the image of a revision.
-///
-/// If it `is_current`, the containers of its service protect it from prunes. An earlier image needs a keeper.
+/// Whether the containers of a service protect the image of a revision from prunes. Otherwise, the image needs a keeper.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Usage {
+    Current,
+    /// Only containers of other services, or of an unfinished deploy, can have it.
+    Earlier,
+    /// It is the current image of a stopped service of `apply`, whose containers a prune removes.
+    Stopped,
+}
+
+impl Usage {
+    pub(super) fn of(state: &DesiredState, revision: &StoredRevision) -> Self {
+        let is_stopped = || state.numbers().all(|number| !state.should_run(number));
+        match state.current() {
+            Some(current) if current.image_id != revision.image_id => Self::Earlier,
+            _ if state.is_applied() && is_stopped() => Self::Stopped,
+            _ => Self::Current,
+        }
+    }
+}
+
+/// Makes sure that this node's engine has the image of a revision, and keeps it.
 pub(super) async fn keep(
     services: &Services,
     revision: &StoredRevision,
-    is_current: bool,
+    usage: Usage,
 ) -> Result<()> {
     let (catalog, engine) = (&services.images, &services.site.local);
     let images = &services.holdings.images;
     let known = images.lock().get(&revision.image_id).cloned();
     // An engine deletes no image that a container has.
-    if known.is_some_and(|local_id| has_container(services, &local_id, None)) {
+    let is_used =
+        |local_id: &str| usage != Usage::Stopped && has_container(services, local_id, None);
+    if known.is_some_and(|local_id| is_used(&local_id)) {
         return Ok(());
     }
     let local_id = match local::inspect(catalog, &revision.image_id).await {
@@ -41,7 +62,7 @@ pub(super) async fn keep(
     images
         .lock()
         .insert(revision.image_id.clone(), local_id.clone());
-    match is_current || has_container(services, &local_id, None) {
+    match usage == Usage::Current || is_used(&local_id) {
         true => Ok(()),
         false => start_keeper(services, revision, &local_id).await,
     }

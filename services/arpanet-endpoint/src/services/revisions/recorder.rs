@@ -16,8 +16,8 @@ use crate::error::Result;
 use crate::files::copies::CopiedFiles;
 use crate::images::tags::normalize;
 use crate::model::{
-    AnyContainer, Caller, ContainerSummary, DesiredState, Place, RunState, ServiceId,
-    StoredRevision, by_service, name_pattern,
+    AnyContainer, Caller, ContainerSummary, DesiredState, Intent, Observation, Place, RunState,
+    ServiceId, StoredRevision, by_service,
 };
 use crate::services::Services;
 use crate::services::reconciler::{Duty, Wake};
@@ -64,38 +64,27 @@ pub(crate) async fn record(services: &Services, service: &ServiceId) -> Result<(
     let mut revision = None;
     if let Some(source) = unrecorded.source {
         match capture(services, service, source).await {
-            Ok(captured) => revision = Some((source, captured)),
+            Ok(captured) => revision = Some((&source.id, captured)),
             // The uploads exceed their limit. The service then has replicas, and no revision to return to.
             Err(error) if error.is_conflict() && !unrecorded.adopted.is_empty() => {}
             Err(error) => return Err(error),
         }
     }
-    let change = |desired: &mut DesiredState| {
-        // A client can have changed the service meanwhile.
-        let nodes = site.nodes();
-        let Some(current) = Unrecorded::find(desired, &inventories.replicas_of(&nodes, service))
-        else {
-            return;
-        };
-        for known in &current.adopted {
-            match known.is_stopped_by_command() {
-                true => desired.adopt(*known, RunState::Stopped(0)),
-                false => desired.adopt(*known, RunState::Running),
-            }
-        }
-        if let Some((source, revision)) = revision.clone()
-            && current.source.is_some_and(|own| own.id == source.id)
-        {
-            let pattern = name_pattern(source.replica(), source.number());
-            desired.assign_manager(source.labels().is_applied(), &pattern);
-            desired.versions.name_pattern = pattern;
-            desired.push_revision(revision);
-        }
-        if desired.versions.is_suspended {
-            desired.change_versions(|versions| versions.is_suspended = false);
-        }
+    // A client can have changed the service meanwhile.
+    let (desired, nodes) = (inventories.desired(service), site.nodes());
+    let Some(current) = Unrecorded::find(&desired, &inventories.replicas_of(&nodes, service))
+    else {
+        return Ok(());
     };
-    inventories.change_desired(service, change).await?;
+    let revision = revision.as_ref().and_then(|(id, revision)| {
+        Some((revision, current.source.filter(|source| source.id == **id)?))
+    });
+    let intent = Intent::Record {
+        adopted: &current.adopted,
+        revision,
+        based_on: desired.generation(),
+    };
+    inventories.store_intent(service, intent).await?;
     custody::notify(services, service).await;
     Ok(())
 }
@@ -130,20 +119,21 @@ async fn capture(
             .needs_entry_node()
             .then(|| copies.map_or(local, |files| files.source)),
         image_nodes,
+        is_interrupted: source.data.is_some() && Caller::is_api(source.labels()),
     })
 }
 
-/// Returns the run state of a container that has completed by itself, or runs again after that.
-fn own_run_state(desired: &DesiredState, known: &ContainerSummary) -> Option<RunState> {
+/// Returns whether a container has completed by itself, or runs again after that.
+fn observe(desired: &DesiredState, known: &ContainerSummary) -> Option<Observation<'static>> {
     let has_completed = known.state() == ServingState::Stopped && !known.is_stopped_by_command();
     match desired
         .run_state(known.number())
         .filter(|_| known.place() == Place::Current)?
     {
         RunState::Running if has_completed && known.predecessor().is_none() => {
-            Some(RunState::Completed)
+            Some(Observation::Completed(known.number()))
         }
-        RunState::Completed if known.is_running => Some(RunState::Running),
+        RunState::Completed if known.is_running => Some(Observation::Resumed(known.number())),
         _ => None,
     }
 }
@@ -164,8 +154,10 @@ impl Duty for Recorder {
             let service = containers[0].unit();
             let desired = inventories.desired(&service);
             for known in containers {
-                if let Some(state) = own_run_state(&desired, known) {
-                    inventories.note_run_state(*known, state).await;
+                if let Some(intent) = observe(&desired, known).map(Intent::Observe)
+                    && inventories.store_intent(&service, intent).await.is_err()
+                {
+                    pause = pause.or(Some(RETRY_INTERVAL));
                 }
             }
             // The containers of this node suffice to see that nothing is due, which is the usual case.
@@ -199,7 +191,7 @@ async fn record_if_due(services: &Services, service: &ServiceId) -> Result<bool>
         return Ok(!unrecorded.is_settled);
     };
     let desired = services.inventories.desired(service);
-    let is_new = !desired.versions.is_suspended
+    let is_new = !desired.is_suspended()
         && desired
             .current()
             .is_none_or(|current| latest.placed_at() > current.generation);

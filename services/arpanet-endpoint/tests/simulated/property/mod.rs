@@ -2,12 +2,13 @@
 //!
 //! Faults also interrupt deploys and moves. After each step, the [`checks`] compare `status` with the engines, and the [`ledger`]
 //! reads all acknowledged writes by each way to their service. A *calm* run has no command that ends a container.
-//! Other clients send [`reads`] during each deploy. The test of the [`desired`] state has its own runs.
+//! Other clients send [`reads`] during each deploy. The tests of [`delays`] and of the [`desired`] state have their own runs.
 
 #![allow(clippy::print_stdout, reason = "the steps explain a failure")]
 
 mod checks;
 mod commands;
+mod delays;
 mod desired;
 mod faults;
 mod ledger;

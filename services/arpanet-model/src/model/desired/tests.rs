@@ -4,6 +4,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::*;
+use crate::model::{Caller, CallerKind};
 
 fn revision(id: &str) -> StoredRevision {
     StoredRevision {
@@ -18,31 +19,91 @@ fn revision(id: &str) -> StoredRevision {
         has_data: false,
         creator: None,
         image_nodes: Vec::new(),
+        is_interrupted: false,
     }
 }
 
+/// A time of the year 2027, in nanoseconds.
+const NOW: u64 = 1_800_000_000_000_000_000;
+
+fn deploy(state: &DesiredState, id: &str, replicas: u32, now: u64) -> DesiredState {
+    let intent = Intent::Deploy {
+        revision: &revision(id),
+        is_applied: true,
+        name_pattern: "shop-web-#",
+        numbers: &(1..=replicas).collect(),
+    };
+    state.next(intent, now)
+}
+
 fn deployed(id: &str, replicas: u32) -> DesiredState {
-    let mut state = DesiredState::new(&ServiceId::in_project("shop", "web"));
-    state.push_revision(revision(id));
-    state.reset_replicas(1..=replicas);
-    state
+    let state = DesiredState::new(&ServiceId::in_project("shop", "web"));
+    deploy(&state, id, replicas, NOW)
+}
+
+fn goal(id: &str) -> PendingRollout {
+    PendingRollout {
+        revision: revision(id),
+        replicas: 200,
+        caller: Caller::new("0.1".parse().unwrap(), CallerKind::Repair),
+        name_pattern: "shop-web-#".to_owned(),
+        keeps_revision: false,
+    }
+}
+
+fn begin(state: &DesiredState, goal: &PendingRollout, now: u64) -> DesiredState {
+    let intent = Intent::Begin {
+        goal,
+        is_applied: true,
+        has_earlier_node: false,
+    };
+    state.next(intent, now)
+}
+
+fn replica(number: u32) -> ContainerSummary {
+    let all_labels = json!({"com.docker.compose.container-number": number.to_string()});
+    let summary = json!({"id": "1", "name": "web", "image": "web", "created": 0, "is_running": true, "labels": all_labels});
+    serde_json::from_value(summary).unwrap()
+}
+
+fn remove_replica(state: &DesiredState, number: u32, now: u64) -> DesiredState {
+    let intent = Intent::RemoveReplica {
+        container: &replica(number),
+        is_last_container: false,
+    };
+    state.next(intent, now)
+}
+
+fn merged(mut left: DesiredState, right: &DesiredState) -> DesiredState {
+    left.merge(right);
+    left
 }
 
 #[test]
 fn copies_merge_to_the_same_state_in_any_order() {
-    for seed in 0..200 {
+    for seed in 0..500 {
         let (mut random, mut copies) = (StdRng::seed_from_u64(seed), vec![deployed("first", 3); 4]);
-        for step in 0..12 {
+        for step in 0..16 {
             let other = copies[random.random_range(0..4)].clone();
             let copy = &mut copies[random.random_range(0..4)];
-            match random.random_range(0..7) {
-                0 => copy.push_revision(revision(&step.to_string())),
-                1 => copy.reset_replicas(1..=random.random_range(1..5)),
-                2 => copy.set_run_state(random.random_range(1..4), RunState::Stopped(step)),
-                3 => copy.set_run_state(random.random_range(1..4), RunState::Removed),
-                4 => copy.remove(),
-                _ => copy.merge(&other),
-            }
+            // The clocks differ, and can be behind the state.
+            let (now, number) = (NOW + random.random_range(0..20), random.random_range(1..4));
+            let (id, pending) = (step.to_string(), copy.pending().cloned());
+            *copy = match (random.random_range(0..13), pending) {
+                (0, _) => deploy(copy, &id, number, now),
+                (1, _) => copy.next(Intent::Scale(&(1..=number).collect()), now),
+                (2, _) => copy.next(
+                    Intent::SetReplica(&replica(number), RunState::Stopped(step)),
+                    now,
+                ),
+                (3, _) => remove_replica(copy, number, now),
+                (4, _) => copy.next(Intent::Remove, now),
+                (5, _) => copy.next(Intent::Observe(Observation::Completed(number)), now),
+                (6, Some(goal)) => copy.next(Intent::Withdraw(&goal.caller), now),
+                (7, Some(goal)) => copy.next(Intent::StartOnData(&goal.revision), now),
+                (6..10, _) => begin(copy, &goal(&id), now),
+                _ => merged(copy.clone(), &other),
+            };
         }
         let expected = merge_states(&copies);
         copies.shuffle(&mut random);
@@ -62,23 +123,61 @@ fn copies_merge_to_the_same_state_in_any_order() {
 
 #[test]
 fn both_sides_of_a_partition_keep_their_changes_of_single_replicas() {
-    let mut left = deployed("first", 3);
-    let mut right = left.clone();
-    left.set_run_state(1, RunState::Removed);
-    right.set_run_state(2, RunState::Stopped(0));
-    left.merge(&right);
+    let first = deployed("first", 3);
+    let stopped = first.next(Intent::SetReplica(&replica(2), RunState::Stopped(0)), NOW);
+    let state = merged(remove_replica(&first, 1, NOW), &stopped);
     assert_eq!(
-        [1, 2, 3].map(|number| left.run_state(number)),
+        [1, 2, 3].map(|number| state.run_state(number)),
         [None, Some(RunState::Stopped(0)), Some(RunState::Running)]
     );
 }
 
 #[test]
+fn a_withdrawn_goal_overwrites_neither_a_deploy_nor_another_goal() {
+    let (first, interrupted, broken) = (deployed("first", 3), goal("third"), goal("broken"));
+    let winner = begin(
+        &deploy(&first, "second", 2, NOW + 10),
+        &interrupted,
+        NOW + 20,
+    );
+    let failed = begin(&first, &broken, NOW + 30).next(Intent::Withdraw(&broken.caller), NOW + 40);
+    let state = merged(failed, &winner);
+    assert_eq!(state.history(), winner.history());
+    assert_eq!(state.pending(), Some(&interrupted));
+}
+
+#[test]
+fn a_later_observation_loses_against_a_command() {
+    let first = deployed("first", 1);
+    let completed = first.next(Intent::Observe(Observation::Completed(1)), NOW + 20);
+    assert_eq!(completed.run_state(1), Some(RunState::Completed));
+    assert!(!merged(completed, &remove_replica(&first, 1, NOW + 10)).exists());
+}
+
+#[test]
+fn a_node_of_the_previous_release_gets_the_goal_where_it_reads_it() {
+    let goal = goal("second");
+    let intent = Intent::Begin {
+        goal: &goal,
+        is_applied: true,
+        has_earlier_node: true,
+    };
+    let state = deployed("first", 1).next(intent, NOW);
+    assert_eq!(json!(state)["versions"]["pending"], json!(goal));
+    assert_eq!(state.pending(), Some(&goal));
+    for ended in [
+        state.next(Intent::Withdraw(&goal.caller), NOW),
+        deploy(&state, "second", 1, NOW),
+    ] {
+        assert!(json!(merged(state.clone(), &ended))["versions"]["pending"].is_null());
+    }
+}
+
+#[test]
 fn an_earlier_release_ends_all_but_the_history() {
     let earlier = deployed("first", 3);
-    let mut state = earlier.clone();
-    state.suspend();
-    state.merge(&earlier);
+    let suspended = earlier.next(Intent::Observe(Observation::EarlierRelease), NOW);
+    let state = merged(suspended, &earlier);
     assert_eq!(
         (
             state.numbers().count(),
@@ -90,22 +189,23 @@ fn an_earlier_release_ends_all_but_the_history() {
 }
 
 #[test]
-fn the_largest_state_fits_into_a_record() {
-    let mut state = deployed("first", 1_000);
-    for id in ["second", "third", "fourth"] {
-        state.push_revision(revision(id));
+fn the_largest_states_fit_into_a_record() {
+    // Only Compose has more than 200 replicas, and only its rollbacks have goals.
+    for (replicas, goals) in [(1_000, 1), (200, 10)] {
+        let mut state = deployed("first", 1);
+        for id in ["second", "third", "fourth"] {
+            state = deploy(&state, id, replicas, NOW);
+        }
+        state = state.next(Intent::SetAll(RunState::Stopped(u32::MAX)), NOW);
+        for _ in 0..goals {
+            state = begin(&state, &goal("fifth"), NOW);
+        }
+        state = state.next(Intent::StartOnData(&revision("fifth")), NOW);
+        let text = json!([state]).to_string();
+        assert!(text.len() < 16 << 10, "{}", text.len());
+        assert_eq!(
+            serde_json::from_str::<Vec<DesiredState>>(&text).unwrap(),
+            [state]
+        );
     }
-    (1..=MAX_NUMBER).for_each(|number| state.set_run_state(number, RunState::Stopped(u32::MAX)));
-    let caller = Caller::new("0.1".parse().unwrap(), CallerKind::Repair);
-    state.versions.pending = Some(PendingRollout {
-        revision: revision("fifth"),
-        replicas: 200,
-        caller,
-    });
-    let text = json!([state]).to_string();
-    assert!(text.len() < 16 << 10, "{}", text.len());
-    assert_eq!(
-        serde_json::from_str::<Vec<DesiredState>>(&text).unwrap(),
-        [state]
-    );
 }

@@ -16,6 +16,7 @@ use super::journal::{Created, Journal, Part, Stopped, is_broken};
 use crate::decisions::overlap::name_obstacle;
 use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerNameBuf, Status, labels};
 use crate::error::{Fault, Optional, Result};
+use crate::inventory::Deferred;
 use crate::model::{AnyContainer, ContainerSummary, Place, addresses, temporary_name};
 use crate::model::{Caller, Capability, Generation, Order, Removal, RunState, ServiceId};
 use crate::services::aside::{Postpone, Reinstate, Rejoin};
@@ -372,10 +373,11 @@ async fn start(
         inspected = engine.inspect(id).await?;
     }
     let live = Inspected::new(&command.inventories, engine, &inspected);
+    // The container must return even if no disk has room for its run state.
     live.start(former, &Parameters::default()).await?;
-    command
-        .inventories
-        .note_run_state(&inspected, RunState::Running)
-        .await;
-    engine.announce_container(id).await
+    engine.announce_container(id).await?;
+    let inventories = &command.inventories;
+    inventories
+        .store_run_state(&inspected, RunState::Running, Deferred::default())
+        .await
 }

@@ -305,7 +305,7 @@ async fn run(seed: u64, is_slow: bool) -> Vec<(Step, bool, Vec<String>)> {
 
 #[test]
 fn no_delay_changes_a_result_and_no_old_state_brings_anything_back() {
-    simulate_each_seed(3, "property::desired", |seed| async move {
+    simulate_each_seed(3, "property::delays", |seed| async move {
         assert_eq!(run(seed, false).await, run(seed, true).await);
     });
 }

@@ -1,0 +1,75 @@
+//! Stops or removes a container of a reachable engine for a client, and stores that in the desired state of its service.
+
+use crate::api::{Client, DockerApi, compose};
+use crate::docker::Container;
+use crate::error::Result;
+use crate::model::RunState;
+use crate::services::replacement::ending::End;
+use crate::services::start::Inspected;
+use crate::transport::{
+    Engine, Parameters, RemovalOptions, Reply, Request, Response, Verb, response,
+};
+
+pub(super) async fn stop(
+    api: &DockerApi,
+    engine: &Engine,
+    container: &Container,
+    parameters: Parameters,
+    client: Client,
+) -> Result<Response> {
+    let inventories = &api.services.inventories;
+    let live = Inspected::new(inventories, engine, container);
+    let step = api
+        .commands
+        .begin_or_continue(container.labels(), client)
+        .await?;
+    let stop = Box::pin(async {
+        if !compose::prepare_end(api, live, &End::Stop(parameters.clone()), client).await?
+            || step
+                .as_ref()
+                .is_some_and(|step| !step.note_stop(engine, container))
+        {
+            return Ok(response::done());
+        }
+        Ok(live.end_run(Verb::Stop, &parameters).await?.into_response())
+    });
+    if compose::stops_for_successor(api, container, client) {
+        return stop.await;
+    }
+    let state = RunState::Stopped(step.as_ref().map_or(0, |step| step.caller.digest()));
+    inventories.with_run_state(container, state, stop).await
+}
+
+pub(super) async fn remove(
+    api: &DockerApi,
+    engine: &Engine,
+    container: &Container,
+    request: &Request,
+) -> Result<Response> {
+    let (inventories, client) = (&api.services.inventories, Client::of(request));
+    let live = Inspected::new(inventories, engine, container);
+    let is_forced = request.query.is_true("force");
+    let step = api.commands.step(container.labels(), client).await?;
+    let is_aside = async || match &step {
+        Some(step) => step.set_aside(engine, container).await,
+        None => false,
+    };
+    let removal = Box::pin(async {
+        if compose::prepare_end(api, live, &End::Removal { is_forced }, client).await?
+            && !is_aside().await
+        {
+            let options = RemovalOptions {
+                force: is_forced,
+                with_volumes: request.query.is_true("v"),
+                is_prune: false,
+            };
+            let reference = request.path.trim_start_matches("/containers/");
+            engine.remove(reference, options).await?;
+        }
+        Ok(())
+    });
+    inventories
+        .with_removal(container, is_forced, removal)
+        .await?;
+    Ok(response::done())
+}

@@ -1,0 +1,184 @@
+//! What a [`Rollout`] checks and stores in the desired state of its service.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
+
+use super::rollout::{Rollout, Scope};
+use crate::docker::labels;
+use crate::model::{Capability, Intent, Member, Order, PendingRollout, StoredRevision};
+use crate::services::creation::Created;
+use crate::services::revisions::custody;
+
+impl Rollout {
+    async fn store(&self, intent: Intent<'_>) -> Result<()> {
+        let inventories = &self.services.inventories;
+        Ok(inventories.store_intent(&self.service, intent).await?)
+    }
+
+    /// Fails if the revision could start on data of a later one without the client's knowledge. Returns a warning if the client knows that.
+    pub(super) fn check_revision(&self) -> Result<Option<String>> {
+        let (service, desired, nodes) = (&self.service, self.desired(), self.services.site.nodes());
+        let history = desired.history();
+        let position = history.iter().position(|own| own.id == self.revision.id);
+        let is_deploy = match self.scope {
+            Scope::Deploy {
+                confirm_data: true, ..
+            }
+            | Scope::Deploy { replicas: 0, .. } => return Ok(None),
+            scope => matches!(scope, Scope::Deploy { .. }),
+        };
+        // A node that has just returned can have an earlier state than the containers show.
+        let is_outdated = match position {
+            Some(0) => {
+                let containers = self.services.inventories.replicas_of(&nodes, service);
+                (containers.iter()).any(|known| history[0].is_superseded_on_data(known))
+            }
+            _ => !is_deploy,
+        };
+        if is_outdated {
+            let message = format!("{service} has got a later revision during this call");
+            return Err(Error::new(ErrorKind::Unavailable, message).with_hint("repeat the call"));
+        }
+        let ([current, ..], Some(position @ 1..)) = (history, position) else {
+            return Ok(None);
+        };
+        if !(current.has_data && self.revision.has_data) {
+            return Ok(None);
+        }
+        let (earlier, later) = (history[position].number, current.number);
+        let risk = format!(
+            "the spec is revision {earlier} of {service}, and revision {later} might have converted the data"
+        );
+        match current.is_interrupted {
+            true => Err(Error::new(
+                ErrorKind::Conflict,
+                format!("{risk} during an interrupted deploy"),
+            )
+            .with_hint(format!(
+                "apply revision {later} again; or back the data up, and confirm with confirm_data"
+            ))),
+            false => Ok(Some(risk)),
+        }
+    }
+
+    /// Whether the history stays as it is. The rollout then cannot overwrite a deploy on the other side of a partition.
+    pub(super) fn keeps_revision(&self) -> bool {
+        let desired = self.desired();
+        let is_current = desired.current().is_some_and(|current| {
+            current.template == self.revision.template
+                && current.is_interrupted == self.revision.is_interrupted
+        });
+        match self.scope {
+            Scope::Deploy { .. } => is_current && desired.overruled().is_none(),
+            Scope::Scale(_) | Scope::Repair => true,
+        }
+    }
+
+    /// Stores the goal, so that another node can finish the rollout.
+    pub(super) async fn store_goal(&self, keeps_revision: bool) -> Result<()> {
+        let (site, inventories) = (&self.services.site, &self.services.inventories);
+        let Some(replicas) = self.scope.replicas() else {
+            return Ok(());
+        };
+        if inventories.has_desired_states() {
+            custody::store_template(site, &self.service, &self.template).await?;
+        }
+        let goal = PendingRollout {
+            // Another node needs the goal only after an interruption.
+            revision: StoredRevision {
+                is_interrupted: self.revision.has_data,
+                ..self.revision.clone()
+            },
+            replicas,
+            caller: self.call.caller.clone(),
+            name_pattern: self.name_pattern.clone(),
+            keeps_revision,
+        };
+        self.store(Intent::Begin {
+            goal: &goal,
+            is_applied: self.is_applied(),
+            has_earlier_node: !site.nodes().all_have(Capability::INTENTS),
+        })
+        .await
+    }
+
+    /// Withdraws the stored goal after an error, and returns that. A repair then restores the current revision where that is necessary.
+    pub(super) async fn give_up(&self, error: Error) -> Error {
+        // After a failure of this, the next attempt at the goal withdraws it.
+        let _ = self.store(Intent::Withdraw(&self.call.caller)).await;
+        error
+    }
+
+    /// Returns the revision as the history gets it, given the nodes of its replicas.
+    fn deployed_on(&self, nodes: impl IntoIterator<Item = NodeAddr>) -> StoredRevision {
+        StoredRevision {
+            deployed_at: labels::now() / 1_000_000_000,
+            image_nodes: custody::first_image_nodes(nodes),
+            ..self.revision.clone()
+        }
+    }
+
+    /// Adds a new revision with data to the history, before any node can start its containers. Returns whether it has.
+    ///
+    /// After a power cut, such a container can start although this call has failed.
+    pub(super) async fn announce_start_on_data(&self, created: &[Created]) -> Result<bool> {
+        let desired = self.desired();
+        let is_due = self.revision.has_data
+            && !created.is_empty()
+            && desired.is_applied() == self.is_applied()
+            && (desired.current()).is_some_and(|current| current.id != self.revision.id);
+        if is_due {
+            let revision = self.deployed_on(created.iter().map(|new| new.engine.node));
+            self.store(Intent::StartOnData(&revision)).await?;
+        }
+        Ok(is_due)
+    }
+
+    /// Takes a revision that was rolled back out of the history, if none of its containers has started.
+    pub(super) async fn undo_start_on_data(&self, created: &[Created]) {
+        // A container with this order is rolled back only if it could not start.
+        let has_not_started = |new: &Created| new.plan.order() == Order::DeployOnData;
+        if created.iter().all(has_not_started) {
+            // After a failure of this, the revision counts as one that might have started.
+            let _ = self.store(Intent::UndoStartOnData(&self.revision.id)).await;
+        }
+    }
+
+    /// Stores the result: these replicas, and unless it `keeps_revision`, a new current revision.
+    pub(super) async fn commit(&self, replicas: &[&Member], keeps_revision: bool) -> Result<()> {
+        let (services, desired) = (&*self.services, self.desired());
+        let numbers = &BTreeSet::from_iter(replicas.iter().map(|member| member.number));
+        if matches!(self.scope, Scope::Repair)
+            || !services.inventories.has_desired_states()
+            || (numbers.is_empty() && !desired.exists())
+        {
+            return Ok(());
+        } else if numbers.is_empty() {
+            return self.store(Intent::Remove).await;
+        }
+        // A client can have removed the last replica meanwhile, and with it the history.
+        if keeps_revision && desired.current().is_some() {
+            return self.store(Intent::Scale(numbers)).await;
+        }
+        let has_template = desired
+            .kept_revisions()
+            .any(|stored| stored.template == self.revision.template);
+        if !has_template {
+            custody::store_template(&services.site, &self.service, &self.template).await?;
+        }
+        self.store(Intent::Deploy {
+            revision: &self.deployed_on(replicas.iter().map(|member| member.node)),
+            is_applied: self.is_applied(),
+            name_pattern: &self.name_pattern,
+            numbers,
+        })
+        .await?;
+        let (shared, service) = (Arc::clone(&self.services), self.service.clone());
+        services
+            .site
+            .spawn(async move { custody::notify(&shared, &service).await });
+        Ok(())
+    }
+}

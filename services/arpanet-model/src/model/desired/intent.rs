@@ -1,0 +1,431 @@
+//! The one function that changes a desired state. Its rules are:
+//!
+//! 1. A command changes only the parts that it concerns, so it overwrites no other command of a partitioned cluster.
+//! 2. A goal is no part of the history, so a deploy that has changed nothing wins nothing.
+//! 3. An observation loses against each concurrent command, and deletes no replica of `apply`.
+//! 4. A revision enters the history before it can start on data.
+
+use std::collections::BTreeSet;
+
+use arpanet_core::deployment::Revision;
+
+use super::{
+    DesiredState, Goal, MAX_NUMBER, PendingRollout, RunState, StoredRevision, Versions,
+    name_pattern,
+};
+use crate::model::{AnyContainer, Caller, ContainerSummary, Place};
+
+/// A change that a command requests for a service.
+#[derive(Clone, Copy, derive_more::Debug)]
+pub enum Intent<'a> {
+    /// Stores the goal of a rollout, so that another node can finish it.
+    Begin {
+        goal: &'a PendingRollout,
+        is_applied: bool,
+        /// Whether a node of version 0.1.5 must be able to read the goal.
+        has_earlier_node: bool,
+    },
+    /// Makes the revision of a goal the current one, because it is about to start on data.
+    StartOnData(&'a StoredRevision),
+    /// Undoes [`StartOnData`](Self::StartOnData) for the revision with this id, because none of its containers has started.
+    UndoStartOnData(&'a str),
+    /// Withdraws the goal of this caller.
+    Withdraw(&'a Caller),
+    /// Makes a revision the current one, with these running replicas.
+    Deploy {
+        revision: &'a StoredRevision,
+        is_applied: bool,
+        name_pattern: &'a str,
+        numbers: &'a BTreeSet<u32>,
+    },
+    /// Gives the current revision these running replicas.
+    Scale(&'a BTreeSet<u32>),
+    /// Starts or stops all replicas, and withdraws all goals.
+    SetAll(RunState),
+    /// Starts or stops the replica of a container.
+    SetReplica(#[debug(skip)] &'a (dyn AnyContainer + Sync), RunState),
+    /// Removes the replica of a container. If that is the last container of the last replica, also removes the service.
+    RemoveReplica {
+        #[debug(skip)]
+        container: &'a (dyn AnyContainer + Sync),
+        is_last_container: bool,
+    },
+    /// Removes the service with its history.
+    Remove,
+    /// Adds the result of a command that has stored no goal, such as `compose up`.
+    Record {
+        /// The containers of further replicas.
+        adopted: &'a [&'a ContainerSummary],
+        /// The revision that runs, and the container from which it was read.
+        revision: Option<(&'a StoredRevision, &'a ContainerSummary)>,
+        /// The [generation](DesiredState::generation) of the state that lacks these. After a later change, the intent has no effect.
+        based_on: u64,
+    },
+    Observe(Observation<'a>),
+}
+
+/// A fact that no command has caused.
+#[derive(Debug, Clone, Copy)]
+pub enum Observation<'a> {
+    /// The replica with this number has exited with 0 by itself.
+    Completed(u32),
+    /// The completed replica with this number runs again.
+    Resumed(u32),
+    /// These are all containers of the service in the cluster.
+    Containers(&'a [&'a ContainerSummary]),
+    /// This node has published an earlier copy, whose revision might have lost against the other side of a partition.
+    EarlierCopy(&'a DesiredState),
+    /// A node of version 0.1.4 or earlier changes containers without this state.
+    EarlierRelease,
+}
+
+impl DesiredState {
+    /// Returns the state after an intent. `now` is the time in nanoseconds since 1970.
+    ///
+    /// An intent that the state already meets returns an equal state.
+    #[must_use]
+    pub fn next(&self, intent: Intent<'_>, now: u64) -> Self {
+        let mut next = Draft {
+            state: self.clone(),
+            generation: self.next_generation(now),
+        };
+        next.apply(intent);
+        next.state.drop_cancelled();
+        next.trim_history();
+        next.state
+    }
+}
+
+/// A state during one intent. All its changes get the same generation.
+struct Draft {
+    state: DesiredState,
+    generation: u64,
+}
+
+impl Draft {
+    fn apply(&mut self, intent: Intent<'_>) {
+        match intent {
+            Intent::Begin {
+                goal,
+                is_applied,
+                has_earlier_node: true,
+            } => {
+                self.assign_manager(is_applied, &goal.name_pattern);
+                self.versions().pending = Some(goal.clone());
+            }
+            Intent::Begin { goal, .. } => self.add_goal(goal.clone()),
+            Intent::StartOnData(revision) => self.start_on_data(revision),
+            Intent::UndoStartOnData(id) => {
+                if matches!(self.state.history(), [current, _, ..] if current.id == id) {
+                    self.versions().history.remove(0);
+                }
+            }
+            Intent::Withdraw(caller) => self.withdraw(|goal| goal.caller == *caller),
+            Intent::Deploy {
+                revision,
+                is_applied,
+                name_pattern,
+                numbers,
+            } => {
+                self.assign_manager(is_applied, name_pattern);
+                self.push_revision(StoredRevision {
+                    generation: self.generation,
+                    ..revision.clone()
+                });
+                self.reset_replicas(numbers);
+            }
+            Intent::Scale(numbers) => self.scale(numbers),
+            Intent::SetAll(state) => {
+                self.withdraw(|_| true);
+                for number in Vec::from_iter(self.state.numbers()) {
+                    self.set_run_state(number, state);
+                }
+            }
+            Intent::SetReplica(container, state) => self.set_replica(container, state),
+            Intent::RemoveReplica {
+                container,
+                is_last_container,
+            } => self.remove_replica(container, is_last_container),
+            Intent::Remove => self.remove(),
+            Intent::Record {
+                adopted,
+                revision,
+                based_on,
+            } if based_on == self.state.generation() => self.record(adopted, revision),
+            Intent::Record { .. } => {}
+            Intent::Observe(observation) => self.observe(observation),
+        }
+    }
+
+    /// Returns the versions for a change. They then win against all earlier ones.
+    const fn versions(&mut self) -> &mut Versions {
+        self.state.versions.generation = self.generation;
+        &mut self.state.versions
+    }
+
+    fn add_goal(&mut self, goal: PendingRollout) {
+        let goal = Goal::Pending(Box::new(goal));
+        self.state.goals.insert(self.generation, goal);
+    }
+
+    fn withdraw(&mut self, is_meant: impl Fn(&PendingRollout) -> bool) {
+        for goal in self.state.goals.values_mut() {
+            if matches!(goal, Goal::Pending(rollout) if is_meant(rollout)) {
+                (*goal, self.state.withdrawn_at) = (Goal::Withdrawn, self.generation);
+            }
+        }
+        if self.state.versions.pending.as_ref().is_some_and(is_meant) {
+            self.versions().pending = None;
+        }
+    }
+
+    /// Begins a new history, unless the service exists with this manager.
+    fn assign_manager(&mut self, is_applied: bool, name_pattern: &str) {
+        if self.state.is_deployed() && self.state.is_applied() == is_applied {
+            return;
+        }
+        let existing = BTreeSet::from_iter(self.state.numbers());
+        for (number, (_, state)) in &mut self.state.replicas {
+            if !existing.contains(number) {
+                *state = RunState::Removed;
+            }
+        }
+        let removed_at = match self.state.versions.history.is_empty() {
+            true => self.state.removed_at(),
+            false => self.generation,
+        };
+        let (generation, is_suspended) = (self.generation, self.state.is_suspended());
+        self.state.versions = Versions {
+            generation,
+            removed_at,
+            is_applied,
+            name_pattern: name_pattern.to_owned(),
+            is_suspended,
+            ..Versions::default()
+        };
+    }
+
+    /// Keeps all earlier revisions, because the deploy can still be undone.
+    fn start_on_data(&mut self, revision: &StoredRevision) {
+        let Some(current) = self.state.current().filter(|own| own.id != revision.id) else {
+            return;
+        };
+        let revision = StoredRevision {
+            number: current.number + 1,
+            generation: self.generation,
+            is_interrupted: true,
+            ..revision.clone()
+        };
+        // The change of the history would cancel the goal.
+        if let Some(Goal::Pending(goal)) = self.state.goals.values().next_back() {
+            self.add_goal(PendingRollout::clone(goal));
+        }
+        let history = &mut self.versions().history;
+        *history = distinct(history);
+        history.insert(0, revision);
+    }
+
+    /// Ends what [`start_on_data`](Self::start_on_data) has kept, as soon as its goal is gone.
+    fn trim_history(&mut self) {
+        let trimmed = distinct(&self.state.versions.history);
+        if trimmed != self.state.versions.history && self.state.pending().is_none() {
+            self.versions().history = trimmed;
+        }
+    }
+
+    /// Makes a revision the current one. If it is that already, it keeps its number and its time.
+    fn push_revision(&mut self, mut revision: StoredRevision) {
+        let history = &mut self.versions().history;
+        match history.first() {
+            Some(current) if current.id == revision.id => {
+                (revision.number, revision.deployed_at, revision.node) =
+                    (current.number, current.deployed_at, current.node);
+            }
+            current => revision.number = current.map_or(1, |current| current.number + 1),
+        }
+        history.insert(0, revision);
+        *history = distinct(history);
+    }
+
+    fn scale(&mut self, numbers: &BTreeSet<u32>) {
+        let state = &self.state;
+        let is_met = state.numbers().eq(numbers.iter().copied())
+            && numbers.iter().all(|number| state.should_run(*number));
+        if !is_met || state.pending().is_some() {
+            self.reset_replicas(numbers);
+        }
+    }
+
+    /// Replaces all replicas by running ones with these numbers. That ends each goal and a suspension.
+    fn reset_replicas(&mut self, numbers: &BTreeSet<u32>) {
+        let running = (self.generation, RunState::Running);
+        let numbers = numbers.range(..=MAX_NUMBER);
+        self.state.replicas = numbers.map(|number| (*number, running)).collect();
+        self.state.reset_at = self.generation;
+        if self.state.versions.pending.is_some() || self.state.is_suspended() {
+            let versions = self.versions();
+            (versions.pending, versions.is_suspended) = (None, false);
+        }
+    }
+
+    /// Leaves only a tombstone, so that no earlier copy brings the service back.
+    fn remove(&mut self) {
+        self.reset_replicas(&BTreeSet::new());
+        self.state.versions = Versions {
+            generation: self.generation,
+            removed_at: self.generation,
+            ..Versions::default()
+        };
+    }
+
+    /// Changes a replica that should exist. Does nothing for another one.
+    fn set_run_state(&mut self, number: u32, state: RunState) {
+        if self.state.run_state(number).is_some_and(|own| own != state) {
+            self.state.replicas.insert(number, (self.generation, state));
+        }
+    }
+
+    fn set_replica(&mut self, container: &dyn AnyContainer, state: RunState) {
+        if state != RunState::Running {
+            // Another node would otherwise finish an interrupted rollout, and so start the replica again.
+            self.withdraw(|_| true);
+        }
+        // A replica that a deploy adds can still be rolled back. The others must all be adopted at once.
+        let is_established =
+            container.place() == Place::Current && Caller::of(container.labels()).is_some();
+        match is_established
+            && !self.state.is_suspended()
+            && !container.labels().is_applied()
+            && self.state.can_adopt(container)
+        {
+            true => self.adopt(container, state),
+            false => self.set_run_state(container.number(), state),
+        }
+    }
+
+    /// Also removes a replica that was not adopted yet.
+    fn remove_replica(&mut self, container: &dyn AnyContainer, is_last_container: bool) {
+        self.generation = self.generation.max(container.placed_at().saturating_add(1));
+        self.withdraw(|_| true);
+        if container.number() <= MAX_NUMBER {
+            let removed = (self.generation, RunState::Removed);
+            self.state.replicas.insert(container.number(), removed);
+        }
+        if is_last_container && self.state.numbers().next().is_none() {
+            self.remove();
+        }
+    }
+
+    /// Adds the replica of a container that the state [can adopt](DesiredState::can_adopt).
+    fn adopt(&mut self, container: &dyn AnyContainer, state: RunState) {
+        // The generation is as low as possible, so that a removal at the same time wins.
+        let number = container.number();
+        let earlier = self.state.replicas.get(&number);
+        let after_removal = earlier.map_or(0, |(removed_at, _)| removed_at.saturating_add(1));
+        let generation = container.placed_at().max(self.state.reset_at);
+        self.assign_manager(
+            container.labels().is_applied(),
+            &name_pattern(container.replica(), number),
+        );
+        let entry = (generation.max(after_removal), state);
+        self.state.replicas.insert(number, entry);
+    }
+
+    fn record(
+        &mut self,
+        adopted: &[&ContainerSummary],
+        revision: Option<(&StoredRevision, &ContainerSummary)>,
+    ) {
+        for known in adopted {
+            match known.is_stopped_by_command() {
+                true => self.adopt(*known, RunState::Stopped(0)),
+                false => self.adopt(*known, RunState::Running),
+            }
+        }
+        if let Some((revision, source)) = revision {
+            let pattern = name_pattern(source.replica(), source.number());
+            self.assign_manager(source.labels().is_applied(), &pattern);
+            self.versions().name_pattern = pattern;
+            self.push_revision(revision.clone());
+        }
+        if self.state.is_suspended() {
+            self.versions().is_suspended = false;
+        }
+    }
+
+    fn observe(&mut self, observation: Observation<'_>) {
+        match observation {
+            Observation::Completed(number) => {
+                self.replace_run_state(number, RunState::Running, RunState::Completed);
+            }
+            Observation::Resumed(number) => {
+                self.replace_run_state(number, RunState::Completed, RunState::Running);
+            }
+            Observation::Containers(containers) => self.drop_pruned_replicas(containers),
+            Observation::EarlierCopy(earlier) => self.note_overruled(earlier),
+            Observation::EarlierRelease if self.state.is_suspended() => {}
+            Observation::EarlierRelease => {
+                let history = self.state.history().to_vec();
+                self.reset_replicas(&BTreeSet::new());
+                let versions = self.versions();
+                (versions.history, versions.is_suspended) = (history, true);
+            }
+        }
+    }
+
+    /// Uses the lowest possible generation, so that each concurrent command wins.
+    fn replace_run_state(&mut self, number: u32, old: RunState, new: RunState) {
+        if let Some((generation, state)) = self.state.replicas.get_mut(&number)
+            && *state == old
+        {
+            (*generation, *state) = (generation.saturating_add(1), new);
+        }
+    }
+
+    /// Drops the replicas of Compose that have ended and have no container, so that the projects of CI jobs do not pile up.
+    fn drop_pruned_replicas(&mut self, containers: &[&ContainerSummary]) {
+        let state = &mut self.state;
+        if !state.exists() || state.pending().is_some() {
+            return;
+        }
+        let absent = state.absent(containers.iter().map(|known| known.number()));
+        for number in Vec::from_iter(absent.filter(|_| !state.is_applied())) {
+            if let Some((_, run_state)) = state.replicas.get_mut(&number)
+                && *run_state != RunState::Running
+            {
+                *run_state = RunState::Removed;
+            }
+        }
+        if containers.is_empty() && state.numbers().next().is_none() {
+            self.generation = state.next_generation(0);
+            self.remove();
+        }
+    }
+
+    /// Notes the current revision of an `earlier` copy as overruled, if the winner has not known it.
+    fn note_overruled(&mut self, earlier: &DesiredState) {
+        let state = &mut self.state;
+        let (Some(lost), Some(current)) = (earlier.current(), state.current()) else {
+            return;
+        };
+        let has_its_number =
+            |other: &StoredRevision| other.number == lost.number && other.id != lost.id;
+        let was_unknown =
+            current.number < lost.number || state.history().iter().any(has_its_number);
+        // An interrupted revision also leaves the history if it has not started.
+        if was_unknown
+            && current.id != lost.id
+            && !lost.is_interrupted
+            && earlier.versions.generation > state.removed_at()
+        {
+            state.overruled = Some((state.versions.generation, lost.clone()));
+        }
+    }
+}
+
+/// Returns the latest revisions of a history, each of them once.
+fn distinct(history: &[StoredRevision]) -> Vec<StoredRevision> {
+    let mut ids = BTreeSet::new();
+    let first = history.iter().filter(|revision| ids.insert(&revision.id));
+    first.take(Revision::MAX_KEPT).cloned().collect()
+}

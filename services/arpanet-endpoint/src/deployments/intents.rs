@@ -66,10 +66,8 @@ impl Rollout {
     /// Whether the history stays as it is. The rollout then cannot overwrite a deploy on the other side of a partition.
     pub(super) fn keeps_revision(&self) -> bool {
         let desired = self.desired();
-        let is_current = desired.current().is_some_and(|current| {
-            current.template == self.revision.template
-                && current.is_interrupted == self.revision.is_interrupted
-        });
+        let is_current =
+            (desired.current()).is_some_and(|own| own.template == self.revision.template);
         match self.scope {
             Scope::Deploy { .. } => is_current && desired.overruled().is_none(),
             Scope::Scale(_) | Scope::Repair => true,
@@ -86,11 +84,7 @@ impl Rollout {
             custody::store_template(site, &self.service, &self.template).await?;
         }
         let goal = PendingRollout {
-            // Another node needs the goal only after an interruption.
-            revision: StoredRevision {
-                is_interrupted: self.revision.has_data,
-                ..self.revision.clone()
-            },
+            revision: self.revision.clone(),
             replicas,
             caller: self.call.caller.clone(),
             name_pattern: self.name_pattern.clone(),
@@ -116,6 +110,7 @@ impl Rollout {
         StoredRevision {
             deployed_at: labels::now() / 1_000_000_000,
             image_nodes: custody::first_image_nodes(nodes),
+            is_interrupted: false,
             ..self.revision.clone()
         }
     }
@@ -143,6 +138,17 @@ impl Rollout {
         if created.iter().all(has_not_started) {
             // After a failure of this, the revision counts as one that might have started.
             let _ = self.store(Intent::UndoStartOnData(&self.revision.id)).await;
+        }
+    }
+
+    /// Notes that the client of a deploy knows its revision, unless the `result` leaves that open.
+    pub(super) async fn acknowledge(&self, result: &Result<()>) {
+        let is_unknown = result
+            .as_ref()
+            .is_err_and(|error| error.kind() == ErrorKind::Unavailable);
+        if matches!(self.scope, Scope::Deploy { .. }) && self.events.is_some() && !is_unknown {
+            // After a failure of this, an earlier revision only needs a confirmation.
+            let _ = self.store(Intent::Acknowledge(&self.revision.id)).await;
         }
     }
 

@@ -79,7 +79,7 @@ pub(super) async fn begin(
             },
             Target::Current(_) => Scope::Scale(count),
         };
-        (revision.node, revision.is_interrupted) = (services.site.local.node, false);
+        revision.node = services.site.local.node;
         let rollout = Rollout::of_stored(services, &desired, revision, scope, Some(events)).await?;
         let spec = rollout
             .template

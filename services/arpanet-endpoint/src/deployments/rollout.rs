@@ -203,7 +203,9 @@ impl Rollout {
         drop(driver);
         let unconfirmed = members.iter().filter(is_unconfirmed);
         let confirmations = Vec::from_iter(unconfirmed.map(|member| self.confirm(member)));
-        Result::<()>::from_iter(join_all(confirmations).await)?;
+        let confirmed = Result::from_iter(join_all(confirmations).await);
+        self.acknowledge(&confirmed).await;
+        confirmed?;
         let completed = Box::pin(workloads::complete_service(inventories, &self.service)).await;
         Ok(completed
             .map_err(|error| error.with_hint("correct the cause, or deploy another version"))?)

@@ -280,6 +280,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::docker::labels;
 
     /// Parses the texts, because the order of keys is not part of the format.
     fn parse(records: &Records) -> BTreeMap<&String, Value> {

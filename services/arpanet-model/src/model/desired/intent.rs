@@ -29,6 +29,8 @@ pub enum Intent<'a> {
     StartOnData(&'a StoredRevision),
     /// Undoes [`StartOnData`](Self::StartOnData) for the revision with this id, because none of its containers has started.
     UndoStartOnData(&'a str),
+    /// Notes that a client receives the result of its deploy of the revision with this id.
+    Acknowledge(&'a str),
     /// Withdraws the goal of this caller.
     Withdraw(&'a Caller),
     /// Makes a revision the current one, with these running replicas.
@@ -82,7 +84,7 @@ pub enum Observation<'a> {
 impl DesiredState {
     /// Returns the state after an intent. `now` is the time in nanoseconds since 1970.
     ///
-    /// An intent that the state already meets returns an equal state.
+    /// If the result equals this state, nothing needs to be stored.
     #[must_use]
     pub fn next(&self, intent: Intent<'_>, now: u64) -> Self {
         let mut next = Draft {
@@ -118,6 +120,16 @@ impl Draft {
             Intent::UndoStartOnData(id) => {
                 if matches!(self.state.history(), [current, _, ..] if current.id == id) {
                     self.versions().history.remove(0);
+                }
+            }
+            Intent::Acknowledge(id) => {
+                let versions = &mut self.state.versions;
+                if let Some(current) = versions.history.first_mut()
+                    && (current.id == id && current.is_interrupted)
+                {
+                    // This is no new deploy, so it must not win against one.
+                    (current.is_interrupted, versions.generation) =
+                        (false, versions.generation + 1);
                 }
             }
             Intent::Withdraw(caller) => self.withdraw(|goal| goal.caller == *caller),
@@ -240,6 +252,7 @@ impl Draft {
             Some(current) if current.id == revision.id => {
                 (revision.number, revision.deployed_at, revision.node) =
                     (current.number, current.deployed_at, current.node);
+                revision.is_interrupted = current.is_interrupted;
             }
             current => revision.number = current.map_or(1, |current| current.number + 1),
         }
@@ -280,7 +293,9 @@ impl Draft {
 
     /// Changes a replica that should exist. Does nothing for another one.
     fn set_run_state(&mut self, number: u32, state: RunState) {
-        if self.state.run_state(number).is_some_and(|own| own != state) {
+        // A repeated stop must also win against an earlier start on the other side of a partition.
+        let is_due = |own| own != state || state == RunState::Stopped(0);
+        if self.state.run_state(number).is_some_and(is_due) {
             self.state.replicas.insert(number, (self.generation, state));
         }
     }

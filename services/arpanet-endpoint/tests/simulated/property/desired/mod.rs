@@ -26,7 +26,7 @@ const SEEDS: u64 = 16;
 const STEPS: usize = 40;
 const DATA_HOST: usize = 2;
 /// More than the number of requests that change the engine in a deploy on data.
-const DEPLOY_STEPS: usize = 14;
+const DEPLOY_STEPS: usize = 20;
 
 /// The services of a run. Each value is an index of [`Run::models`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -152,11 +152,11 @@ impl Run {
             self.cluster.heal().await;
             self.models.iter_mut().for_each(Model::heal);
         }
-        for _ in 0..20 {
-            wait(10).await;
+        for _ in 0..40 {
             if self.difference().await.is_none() {
                 break;
             }
+            wait(5).await;
         }
         wait(25).await;
         assert_eq!(self.difference().await, None);
@@ -238,9 +238,8 @@ impl Run {
         hits_entry: bool,
     ) -> bool {
         let (kind, victim) = (Kind::Database, if hits_entry { entry } else { DATA_HOST });
-        self.check().await;
-        self.command(kind, Step::Deploy, entry, false).await;
-        let (old, new) = (self.version, self.new_version());
+        self.command(kind, Step::Start, entry, false).await;
+        let (old, new) = (self.model(kind).on(entry).history[0], self.new_version());
         println!("deploy {new} on {entry}, and power off {victim} at step {step}");
         let paused = self.cluster.hosts[DATA_HOST]
             .engine
@@ -259,9 +258,9 @@ impl Run {
             drop(pause);
             let result = timeout(Duration::from_secs(60), deploy).await;
             has_succeeded = result.is_ok_and(|result| result.unwrap().is_ok());
-            wait(*[0, 60].choose(&mut self.random).unwrap()).await;
+            wait(*[0, 30].choose(&mut self.random).unwrap()).await;
             self.cluster.power_on(victim).await;
-            wait(60).await;
+            wait(40).await;
         }
         let is_in_history = self.history(entry, kind).await[0] == new;
         assert!(is_in_history || !has_succeeded);
@@ -310,8 +309,9 @@ async fn no_earlier_version_starts_on_data_after_a_power_cut_at_any_step() {
         let (mut run, mut step) = (Run::start(0).await, 0);
         while run.cut_power_during_deploy(entry, step, hits_entry).await {
             step += 1;
+            assert!(step < DEPLOY_STEPS, "random runs would miss the last steps");
         }
         run.check().await;
-        assert!((4..DEPLOY_STEPS).contains(&step), "{step}");
+        assert!(step > 4, "the deploy has only {step} steps");
     }
 }

@@ -65,9 +65,10 @@ impl Service {
     }
 
     fn writes_of(&self, command: Command) -> Vec<Write> {
+        // A stop always counts, and a start only if the replica was stopped.
         let set = |number: u32, should_run: bool| {
-            let is_change = self.replicas.get(&number) == Some(&!should_run);
-            is_change.then_some(Write::Replica(number, Some(should_run)))
+            let is_ignored = should_run && self.replicas[&number];
+            (!is_ignored).then_some(Write::Replica(number, Some(should_run)))
         };
         match command {
             Command::RollOut {

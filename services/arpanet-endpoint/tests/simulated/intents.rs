@@ -6,11 +6,12 @@ use std::path::PathBuf;
 use arpanet_core::application::ServingState;
 use arpanet_core::deployment::{ApplyRequest, ApplyStage, Deployment, RollbackRequest};
 use arpanet_core::{ErrorKind, Runtime};
-use arpanet_testkit::engine::MISSING_PROGRAM;
+use arpanet_testkit::engine::{Container, MISSING_PROGRAM};
 use serde_json::json;
 
 use crate::client::{Service, assert_refused};
 use crate::cluster::{SimulatedCluster, wait};
+use crate::compose::text;
 use crate::deployments::{database, running, web};
 
 /// Makes the writes of a node's `endpoint.json` fail until it is dropped.
@@ -129,6 +130,39 @@ async fn an_earlier_spec_needs_a_confirmation_after_an_interrupted_deploy_on_dat
         warnings.concat().contains("might have converted the data"),
         "{warnings:?}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_history_has_the_version_that_compose_has_started_on_data_before_a_power_cut() {
+    let composed = |version| {
+        [Service::with_volume("db")
+            .on(2)
+            .restarting()
+            .label("version", version)]
+    };
+    for step in 0.. {
+        let mut cluster = SimulatedCluster::start().await;
+        let docker = cluster.docker(0);
+        docker.up(&composed("1")).await.unwrap();
+        wait(30).await;
+        let (paused, second) = (
+            cluster.hosts[2].engine.state().pause_after(step),
+            composed("2"),
+        );
+        let pause = tokio::select! {
+            pause = paused => pause,
+            outcome = docker.up(&second) => return assert!(outcome.is_ok() && step > 3),
+        };
+        cluster.power_off(2).await;
+        drop(pause);
+        cluster.power_on(2).await;
+        wait(90).await;
+        let containers = cluster.hosts[2].containers();
+        let has_started = |own: &Container| text(own, "version") == "2" && own.state != "created";
+        let revisions = 1 + usize::from(containers.iter().any(has_started));
+        let history = cluster.api(1).history("shop/db").await.unwrap();
+        assert_eq!(history.len(), revisions, "step {step}: {containers:#?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -207,4 +207,8 @@ fn specs_are_true_and_a_rollback_on_data_needs_a_confirmation() {
     assert_eq!(result["revision"]["number"], 4, "{result}");
     assert_eq!(result["deployment"]["name"], "shop/db");
     assert_eq!(tokens(), ["one", "two"]);
+
+    // The service ends with its last replica, so no repair can bring that back.
+    lab.shell("node1", &format!("{BINARY} rm shop-web-1"));
+    lab.expect_error("node1", "history shop/web", 1, &["does not exist"]);
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use arpanet_core::label::{self, WEAVE_CIDR};
 use bollard::models::ContainerInspectResponse;
 
-use crate::image::{ImageDefaults, LABEL_PREFIX};
+use crate::image::ImageDefaults;
 use crate::spec::SPEC_LABEL;
 
 /// Labels and variables that request addresses and services, without those of the image.
@@ -18,17 +18,13 @@ pub(crate) struct CreatorSettings {
     pub(crate) problems: Vec<String>,
 }
 
-fn is_setting(label: &str) -> bool {
-    label.starts_with(LABEL_PREFIX) && !label::is_for_endpoint(label)
-}
-
 /// Whether a container has settings that can come from its image.
 pub(crate) fn needs_image_defaults(container: &ContainerInspectResponse) -> bool {
     let Some(config) = &container.config else {
         return false;
     };
     let mut labels = config.labels.iter().flatten();
-    labels.any(|(name, _)| is_setting(name))
+    labels.any(|(name, _)| label::is_for_runtime(name))
         || env_value(config.env.as_deref().unwrap_or_default(), WEAVE_CIDR).is_some()
 }
 
@@ -42,7 +38,7 @@ pub(crate) fn from_container(
     let mut labels: BTreeMap<String, String> =
         config.labels.unwrap_or_default().into_iter().collect();
     let is_inherited = |name: &str, value: &str| {
-        is_setting(name) && image.is_none_or(|image| image.sets_label(name, value))
+        label::is_for_runtime(name) && image.is_none_or(|image| image.sets_label(name, value))
     };
     let inherited = labels.extract_if(.., |name, value| is_inherited(name, value));
     let mut ignored: Vec<String> = inherited.map(|(name, _)| name).collect();
@@ -61,6 +57,10 @@ pub(crate) fn from_container(
     {
         weave_cidr = None;
         ignored.push(WEAVE_CIDR.to_owned());
+    }
+    // The image of a customer must not cause a problem in the status of the cluster.
+    if image.is_some() && is_set(&label::REVISION) {
+        ignored.clear();
     }
     let mut problems = Vec::new();
     if !ignored.is_empty() {

@@ -26,6 +26,7 @@ use crate::config::DockerConfig;
 use crate::engine_settings::EngineSettings;
 use crate::error::{BACKEND, backend_error, if_found};
 use crate::event_watcher::LazyEventWatcher;
+use crate::image::inspect_defaults_by_name;
 use crate::inventory::ContainerInventory;
 use crate::label_store::LabelStore;
 use crate::spec::{self, InspectedContainer};
@@ -170,7 +171,11 @@ impl EngineRuntime {
         }
         let deadline = Instant::now() + STATE_CHANGE_TIMEOUT;
         loop {
-            let created = self.client().create_container(name.as_str(), body.clone());
+            let (mut body, image) = (body.clone(), spec.image.as_deref().unwrap_or_default());
+            if let Some(defaults) = inspect_defaults_by_name(self.client(), image).await {
+                defaults.override_labels(body.labels.get_or_insert_default());
+            }
+            let created = self.client().create_container(name.as_str(), body);
             let Err(error) = created.await else {
                 let container = self.inventory.get(name).await?.container;
                 if !spec::is_host_name(name) {

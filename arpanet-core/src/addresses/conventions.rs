@@ -96,6 +96,8 @@ pub fn parse_addresses(text: &str) -> impl Iterator<Item = AppAddr> {
 /// The prefix of the records in which each cluster endpoint describes its engine. The cluster logic does not read them.
 pub const INVENTORY_PREFIX: &str = "endpoint/";
 
+/// The start of the names of Compose's labels.
+pub const COMPOSE_PREFIX: &str = "com.docker.compose.";
 const COMPOSE_LABELS: [&str; 2] = ["com.docker.compose.project", "com.docker.compose.service"];
 const MAX_OWNER_CHARACTERS: usize = 200;
 
@@ -108,7 +110,8 @@ pub fn port_owner(
     service: Option<&str>,
     labels: &BTreeMap<String, String>,
 ) -> String {
-    let name = match (service, COMPOSE_LABELS.map(|name| labels.get(name))) {
+    let value = |name: &str| labels.get(name).filter(|value| !value.is_empty());
+    let name = match (service, COMPOSE_LABELS.map(value)) {
         _ if is_one_off(labels) => container.to_owned(),
         (Some(service), _) => service.to_owned(),
         (None, [Some(project), Some(service)]) => format!("{project}/{service}"),

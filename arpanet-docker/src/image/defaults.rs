@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use arpanet_core::Result;
-use arpanet_core::label::WEAVE_CIDR;
+use arpanet_core::conventions::COMPOSE_PREFIX;
+use arpanet_core::label::{self, WEAVE_CIDR};
 use arpanet_core::runtime::validate_image_name;
 use bollard::errors::Error as Failure;
 use bollard::models::{ContainerInspectResponse, OciDescriptor};
@@ -21,9 +22,6 @@ use crate::error::if_found;
 
 /// Maximum number of concurrent image inspections.
 const MAX_CONCURRENT_INSPECTIONS: usize = 32;
-
-/// Prefix of all labels of arpanet2.
-pub(crate) const LABEL_PREFIX: &str = "arpanet.";
 
 /// Labels and variables of an image that would be settings of arpanet2 in a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -48,19 +46,27 @@ impl ImageDefaults {
             // Podman removes white space in front of a name.
             (name.trim() == WEAVE_CIDR).then_some(value)
         });
+        let is_read = |name: &str| {
+            label::is_for_runtime(name)
+                || label::is_for_endpoint(name)
+                || name.starts_with(COMPOSE_PREFIX)
+        };
         Self {
-            labels: labels
-                .filter(|(name, _)| name.starts_with(LABEL_PREFIX))
-                .collect(),
+            labels: labels.filter(|(name, _)| is_read(name)).collect(),
             weave_cidr: weave_cidr.collect(),
         }
     }
 
     /// Whether a container can have this label from the image.
     pub(crate) fn sets_label(&self, name: &str, value: &str) -> bool {
-        self.labels
-            .get(name)
-            .is_some_and(|image_value| image_value == value)
+        label::is_inherited(value, self.labels.get(name).map(String::as_str))
+    }
+
+    /// Adds an empty value for each of these labels that a new container would inherit. The cluster endpoint and Compose would obey them.
+    pub(crate) fn override_labels(&self, labels: &mut HashMap<String, String>) {
+        for name in self.labels.keys() {
+            labels.entry(name.clone()).or_default();
+        }
     }
 
     /// Whether a container can have this value of `WEAVE_CIDR` from the image. An entry without a value stands for the engine's

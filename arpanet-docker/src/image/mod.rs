@@ -6,7 +6,7 @@ mod pull_events;
 mod pull_request;
 
 pub(crate) use self::defaults::{
-    DefaultsCache, ImageDefaults, LABEL_PREFIX, inspect_defaults, inspect_defaults_by_name,
+    DefaultsCache, ImageDefaults, inspect_defaults, inspect_defaults_by_name,
 };
 
 use arpanet_core::runtime::{PullPolicy, PullReporter, PullRequest, PulledImage};

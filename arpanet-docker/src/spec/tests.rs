@@ -346,6 +346,17 @@ fn applies_settings_that_differ_from_the_image_and_reports_the_others() {
 }
 
 #[test]
+fn a_replica_has_no_problem_with_the_overridden_or_misspelled_labels_of_its_image() {
+    let labels = [("arpanet.service", "postgres"), ("arpanet_check", "tcp:80")];
+    let (mut container, image) = container_with_image_defaults(&labels, &[]);
+    let passed = container.config.as_mut().unwrap().labels.as_mut().unwrap();
+    passed.insert(label::SERVICE.to_owned(), String::new());
+    passed.insert(label::REVISION.to_owned(), "1".to_owned());
+    let inspected = from_inspection(&container, &LabelChanges::new(), Some(&image)).unwrap();
+    assert_eq!(inspected.container.problems, [""; 0]);
+}
+
+#[test]
 fn reads_the_spec_label_of_a_container_whose_image_has_one_too() {
     let first = inspected_from_spec(&spec()).config.unwrap();
     let image = ImageDefaults::new(first.labels.unwrap(), first.env.unwrap());

@@ -111,8 +111,22 @@ impl EgressFilter {
     /// Returns the filter for a container with these addresses, given the addresses of the cluster's hosts.
     #[must_use]
     pub fn new(endpoints: &[(AppAddr, Confinement)], hosts: &[Ipv4Addr]) -> Self {
+        let egress = endpoints.iter().find_map(|(_, own)| own.egress.as_deref());
+        Self::with_egress(egress, endpoints, hosts)
+    }
+
+    /// Returns the filter for an untrusted container that has no network of its own.
+    #[must_use]
+    pub fn without_networks(egress: &[Destination], hosts: &[Ipv4Addr]) -> Self {
+        Self::with_egress(Some(egress), &[], hosts)
+    }
+
+    fn with_egress(
+        egress: Option<&[Destination]>,
+        endpoints: &[(AppAddr, Confinement)],
+        hosts: &[Ipv4Addr],
+    ) -> Self {
         let (mut refused, mut exceptions) = (RangeInclusiveSet::new(), Vec::new());
-        let egress = endpoints.iter().find_map(|(_, own)| own.egress.as_ref());
         if let Some(allowed) = egress {
             refused.extend(PRIVATE.iter().map(bounds));
             for destination in allowed {

@@ -183,10 +183,13 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// The revision becomes the current one, so a second call without [`to`](field@RollbackRequest::to) undoes the first. Turns, cancellation
     /// and the errors of the operation are those of [`apply_with`](Self::apply_with).
     ///
+    /// The service keeps its present [`untrusted`](field@ServiceSpec::untrusted), [`egress`](field@ServiceSpec::egress) and [`registries`](ServiceSpec::registries).
+    ///
     /// # Errors
     /// Those of [`history`](Self::history), and:
     /// - [`NotFound`](crate::ErrorKind::NotFound) if the history lacks the revision
     /// - [`Conflict`](crate::ErrorKind::Conflict) for a service with data, unless the request [confirms](field@RollbackRequest::confirm_data) that
+    /// - [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if the service is untrusted, and cannot have a setting or the image of the revision
     async fn rollback(
         &self,
         name: &str,

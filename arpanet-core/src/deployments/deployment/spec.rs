@@ -8,7 +8,7 @@ use derive_setters::Setters;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::network::Destination;
-use crate::runtime::{ContainerSpec, NetRequest};
+use crate::runtime::{ContainerSpec, NetRequest, PullRequest, validate_image_name};
 use crate::{Error, ErrorKind, ExactName, Result, label, time_format};
 
 /// A description of a service.
@@ -71,6 +71,12 @@ pub struct ServiceSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[setters(skip)]
     pub egress: Vec<Destination>,
+    /// The registries whose images an untrusted service can use, although it cannot reach their addresses. At most 64.
+    ///
+    /// Each item is written as in the name of an image, such as `127.0.0.1:5000`. With a path, as in `127.0.0.1:5000/shop`, it covers only the images below that.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[setters(skip)]
+    pub registries: Vec<String>,
     /// A router as `PROJECT/SERVICE`, which then reaches this service as `SERVICE.PROJECT.apps.internal`. Its nodes need Docker 28.
     ///
     /// The replicas join the router's network, in which they only accept connections. No container of the router changes.
@@ -137,6 +143,8 @@ impl ServiceSpec {
     pub const MAX_FILES: usize = 256;
     /// The limit of [`egress`](field@Self::egress).
     pub const MAX_EGRESS: usize = 64;
+    /// The limit of [`registries`](Self::registries).
+    pub const MAX_REGISTRIES: usize = 64;
     /// The limit of the names and values of all labels of its container, in bytes.
     pub const MAX_LABEL_BYTES: usize = 64 << 10;
     /// The domain of the names that belong to projects: those of [opened services](field@Self::open_to), and of [images](super::Deployments::upload_image).
@@ -160,6 +168,7 @@ impl ServiceSpec {
             ready_timeout: None,
             untrusted: false,
             egress: Vec::new(),
+            registries: Vec::new(),
             open_to: None,
         }
     }
@@ -175,6 +184,13 @@ impl ServiceSpec {
     #[must_use]
     pub fn egress(mut self, destination: Destination) -> Self {
         self.egress.push(destination);
+        self
+    }
+
+    /// Lets an untrusted service use the images of a registry at a private address; see [`registries`](Self::registries).
+    #[must_use]
+    pub fn registry(mut self, registry: impl Into<String>) -> Self {
+        self.registries.push(registry.into());
         self
     }
 
@@ -219,6 +235,7 @@ impl ServiceSpec {
         self.validate_container()?;
         self.validate_untrusted()?;
         self.validate_connections()?;
+        self.validate_registries()?;
         self.validate_sizes(project)?;
         self.validate_files()
     }
@@ -243,6 +260,11 @@ impl ServiceSpec {
                 "has egress, which has no effect on a trusted service",
                 "set untrusted, or remove egress",
             )
+        } else if !self.registries.is_empty() && !self.untrusted {
+            (
+                "has registries, which have no effect on a trusted service",
+                "set untrusted, or remove registries",
+            )
         } else if self.open_to.is_some() && name.contains('_') {
             // DNS falls back to the other spelling, so `a-b` could get the requests for `a_b`.
             (
@@ -258,6 +280,27 @@ impl ServiceSpec {
             return Ok(());
         };
         Err(invalid(format!("{name} {problem}"), hint))
+    }
+
+    fn validate_registries(&self) -> Result<()> {
+        let is_valid = |item: &str| {
+            let image = PullRequest::new(format!("{item}/image"));
+            let is_segment = |part: &str| !part.is_empty() && !part.contains(':');
+            validate_image_name(item).is_ok()
+                && !item.contains('@')
+                && image.registry().is_some()
+                && item.split('/').skip(1).all(is_segment)
+        };
+        let Some(item) = self.registries.iter().find(|item| !is_valid(item)) else {
+            return Ok(());
+        };
+        Err(invalid(
+            format!(
+                "{:?} in registries is not a registry",
+                Error::sanitize(item)
+            ),
+            "write the start of an image's name, such as 127.0.0.1:5000 or registry.example/shop",
+        ))
     }
 
     fn validate_sizes(&self, project: &str) -> Result<()> {
@@ -288,6 +331,8 @@ impl ServiceSpec {
                 "items in egress",
                 "the limit is 64; list networks in place of single addresses",
             )
+        } else if self.registries.len() > Self::MAX_REGISTRIES {
+            ("items in registries", "the limit is 64")
         } else {
             return Ok(());
         };

@@ -160,6 +160,22 @@ pub fn is_for_endpoint(name: &str) -> bool {
         || (name.starts_with(PLACEMENT) && ![PUBLISHED, FORMER_ADDRESSES].contains(&name))
 }
 
+/// Whether a label configures the cluster logic, or seems to be meant for that. A runtime drops it if it [is inherited](is_inherited).
+#[doc(hidden)]
+#[must_use]
+pub fn is_for_runtime(name: &str) -> bool {
+    (name.starts_with(unknown::PREFIX) && !is_for_endpoint(name)) || unknown::find(name).is_some()
+}
+
+/// Whether a container has a label only because its image has it, with the value `in_image`.
+///
+/// An engine cannot omit such a label, so the cluster endpoint overrides it with an empty value.
+#[doc(hidden)]
+#[must_use]
+pub fn is_inherited(value: &str, in_image: Option<&str>) -> bool {
+    in_image.is_some_and(|in_image| value == in_image || value.is_empty())
+}
+
 /// The network configuration of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]

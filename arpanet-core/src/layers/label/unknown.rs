@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::{CHECK, FOR_ENDPOINT, is_for_endpoint, is_parsed, parsed_labels, shorten};
 
-const PREFIX: &str = "arpanet.";
+pub(super) const PREFIX: &str = "arpanet.";
 /// Labels that arpanet2 itself puts on containers, without [`PREFIX`].
 const INTERNAL: [&str; 9] = [
     "addresses",
@@ -55,8 +55,6 @@ impl fmt::Display for UnknownLabel<'_> {
 }
 
 /// Returns `None` for the labels of arpanet2, and for those of other programs.
-///
-/// Other spellings are never accepted: runtimes remove the labels of an image by their exact prefix.
 pub(super) fn find(name: &str) -> Option<UnknownLabel<'_>> {
     let suffix = name.strip_prefix(PREFIX);
     let is_internal = suffix.is_some_and(|suffix| INTERNAL.contains(&suffix));

@@ -159,7 +159,9 @@ impl PullRequest {
     #[must_use]
     pub fn registry(&self) -> Option<&str> {
         let (first, _) = self.image.split_once('/')?;
-        (first.contains(['.', ':']) || first == "localhost").then_some(first)
+        // The path of a repository has no upper case.
+        let is_in_host_name = |letter: char| ".:".contains(letter) || letter.is_ascii_uppercase();
+        (first.contains(is_in_host_name) || first == "localhost").then_some(first)
     }
 }
 
@@ -472,6 +474,7 @@ mod tests {
             ("web", None),
             ("team/web", None),
             ("localhost/web", Some("localhost")),
+            ("Registry/web", Some("Registry")),
             ("registry.example/team/web:1", Some("registry.example")),
             ("10.0.0.1:5000/web@sha256:00", Some("10.0.0.1:5000")),
         ] {

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{ContainerId, labels};
-use crate::model::{AnyContainer, Place, Removal, ServiceId};
+use crate::model::{AnyContainer, Place, Removal, ServiceId, image_labels};
 use crate::services::Services;
 use crate::services::creation::Created;
 use crate::services::start::Inspected;
@@ -136,10 +136,11 @@ impl Command {
         let Self {
             services,
             valid,
-            creation,
+            mut creation,
             credentials,
         } = self;
-        images::provide(&services, &valid, credentials.as_ref(), || ()).await?;
+        let image = images::provide(&services, &valid, credentials.as_ref(), || ()).await?;
+        image_labels::distinguish_own(&mut creation.settings, image.latest.content.labels());
         if let Some(credentials) = &credentials {
             services
                 .images

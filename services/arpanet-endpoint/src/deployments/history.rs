@@ -68,6 +68,7 @@ pub(super) async fn spec(
             format!("the spec of {service} is from before the upgrade, and was not stored");
         return Err(not_found(message, "apply it again"));
     };
+    spec.registries = template.registries;
     spec.replicas = desired.numbers().count().try_into().unwrap_or_default();
     if !with_secrets {
         spec.container.env.0.values_mut().for_each(String::clear);

@@ -7,6 +7,8 @@
 //! | `nginx:1`, without a slash | always: it is an official image of Docker Hub, or one that the operator has built |
 //! | `shop.apps.internal/web:1` | in the project `shop` |
 //! | any other | if its registry accepts the request, or its project has deployed this image before |
+//!
+//! In the last case, the registry must also pass the check of [`registries`].
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,7 +18,7 @@ use arpanet_core::runtime::{PullPolicy, PullRequest, RegistryCredentials};
 use arpanet_core::{Error, ErrorKind, Result};
 
 use super::spec::ValidSpec;
-use super::state;
+use super::{registries, state};
 use crate::docker::labels;
 use crate::error::Fault;
 use crate::images::local::untag;
@@ -42,22 +44,7 @@ pub(super) async fn provide(
     before_pull: impl FnOnce(),
 ) -> Result<ClusterImage> {
     let (site, name, owner) = (&services.site, valid.image(), owner(valid.image()));
-    if let Some(owner) = owner
-        .as_ref()
-        .filter(|owner| valid.spec.untrusted && **owner != valid.project)
-    {
-        let hint = format!(
-            "upload it as {}.{}/NAME",
-            valid.project,
-            ServiceSpec::PROJECT_DOMAIN
-        );
-        return Err(refuse(
-            valid,
-            ErrorKind::PermissionDenied,
-            &format!("it belongs to the project {owner}"),
-        )
-        .with_hint(hint));
-    }
+    let failed_lookup = check_source(site, valid).await?;
     // No registry has the images of a project.
     let policy = owner
         .as_ref()
@@ -65,6 +52,10 @@ pub(super) async fn provide(
     let mut image = resolve(&services.images, name).await?;
     let is_pulled =
         policy == PullPolicy::Always || (policy == PullPolicy::Missing && image.is_none());
+    let is_known = |image: &ClusterImage| was_deployed(services, valid, image);
+    if let Some(error) = failed_lookup.filter(|_| is_pulled || !image.iter().any(is_known)) {
+        return Err(error);
+    }
     if is_pulled {
         before_pull();
         let request = PullRequest::new(name).policy(PullPolicy::Always);
@@ -85,7 +76,37 @@ pub(super) async fn provide(
     check_files(valid, &image).map(|()| image)
 }
 
-fn refuse(valid: &ValidSpec, kind: ErrorKind, cause: &str) -> Error {
+/// Fails if the name of its image belongs to a project or a registry that an untrusted service may not use.
+///
+/// Returns the error of a failed lookup of the registry. It does not affect an image that the project has deployed, and that needs no pull.
+pub(super) async fn check_source(site: &Site, valid: &ValidSpec) -> Result<Option<Error>> {
+    match owner(valid.image()) {
+        _ if !valid.spec.untrusted => Ok(None),
+        Some(owner) if owner == valid.project => Ok(None),
+        Some(owner) => {
+            let (project, domain) = (&valid.project, ServiceSpec::PROJECT_DOMAIN);
+            let cause = format!("it belongs to the project {owner}");
+            let error = refuse(valid, ErrorKind::PermissionDenied, &cause);
+            Err(error.with_hint(format!("upload it as {project}.{domain}/NAME")))
+        }
+        None => match registries::check(site, valid).await {
+            Err(error) if error.kind() == ErrorKind::Unavailable => Ok(Some(error)),
+            result => result.map(|()| None),
+        },
+    }
+}
+
+/// Whether the history of a service of the project has an image.
+fn was_deployed(services: &Services, valid: &ValidSpec, image: &ClusterImage) -> bool {
+    let states = services.inventories.all_desired();
+    let of_project = states
+        .values()
+        .filter(|state| state.service().project() == Some(&valid.project));
+    let mut revisions = of_project.flat_map(|state| state.history());
+    revisions.any(|revision| revision.image_id == image.latest.id)
+}
+
+pub(super) fn refuse(valid: &ValidSpec, kind: ErrorKind, cause: &str) -> Error {
     let (service, name) = (valid.service(), valid.image());
     Error::new(
         kind,
@@ -109,12 +130,7 @@ async fn check_access(
         );
         return Err(error.with_hint("set container.image to a name with a tag or a digest"));
     }
-    let states = services.inventories.all_desired();
-    let of_project = states
-        .values()
-        .filter(|state| state.service().project() == Some(&valid.project));
-    let mut revisions = of_project.flat_map(|state| state.history());
-    if !name.contains('/') || revisions.any(|revision| revision.image_id == image.latest.id) {
+    if !name.contains('/') || was_deployed(services, valid, image) {
         return Ok(());
     }
     let Err(error) = services.images.ask_registry(&name, credentials).await else {

@@ -6,6 +6,7 @@
 
 mod apply;
 mod command;
+mod confinement;
 mod hints;
 mod history;
 mod images;
@@ -14,6 +15,7 @@ mod leftovers;
 mod logs;
 mod protection;
 mod provisions;
+mod registries;
 #[cfg(test)]
 mod released_state;
 mod removal;

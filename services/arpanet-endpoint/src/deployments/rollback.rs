@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::rollout::{Rollout, Scope};
 use super::spec::ValidSpec;
-use super::{Events, apply, history, require_desired_states, spawn_operation};
+use super::{Events, apply, confinement, history, require_desired_states, spawn_operation};
 use crate::model::{AnyContainer, Caller, CallerKind, DesiredState, ServiceId, StoredRevision};
 use crate::services::Services;
 use crate::services::revisions::{custody, images, recorder};
@@ -50,7 +50,10 @@ pub(super) async fn begin(
         Target::Earlier(request) => {
             let revision = select(&services, &desired, request).await?;
             request.to = Some(revision.number);
-            (revision.clone(), None)
+            (
+                confinement::keep(&services, &desired, revision).await?,
+                None,
+            )
         }
         Target::Current(replicas) => (desired.history()[0].clone(), *replicas),
     };

@@ -160,14 +160,16 @@ impl ValidSpec {
 
     /// Returns the template of the revision with this image.
     pub(super) fn template(&self, image_id: &str) -> Template {
+        // The number of replicas is no part of a revision.
+        let mut spec = self.spec.clone().replicas(0);
         Template {
             settings: self.replica(&self.revision(image_id)),
             version: None,
             uploads: self.uploads(),
             source_name: ContainerNameBuf::default(),
             has_hook: false,
-            // The number of replicas is no part of a revision.
-            spec: Some(self.spec.clone().replicas(0)),
+            registries: std::mem::take(&mut spec.registries),
+            spec: Some(spec),
         }
     }
 

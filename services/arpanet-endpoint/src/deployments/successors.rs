@@ -12,7 +12,8 @@ use crate::decisions::replicas::Differences;
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Container, ContainerName, Mount, labels};
 use crate::model::{
-    AnyContainer, Generation, Member, NO_PREDECESSOR, Order, replica_name, temporary_name,
+    AnyContainer, Generation, Member, NO_PREDECESSOR, Order, image_labels, replica_name,
+    temporary_name,
 };
 use crate::services::creation::Created;
 use crate::services::ports;
@@ -86,6 +87,9 @@ impl Rollout {
             );
             return Err(Error::new(ErrorKind::Conflict, message)
                 .with_hint("stop the sidecar first, or deploy the earlier version with Compose"));
+        }
+        if self.template.spec.is_some() {
+            image_labels::distinguish_own(&mut settings, self.image.latest.content.labels());
         }
         let shown_image = Some(settings.image().to_owned()).filter(|name| *name != self.image_name);
         settings.set_image(&self.image_name);

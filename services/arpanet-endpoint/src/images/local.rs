@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::origin::{Origin, share_later};
 use super::tags::{Tag, TagTable, Tagging, Tags, is_digest, normalize};
 use super::{ImageCatalog, SetTag, holds};
-use crate::docker::Json;
+use crate::docker::{Json, Labels};
 use crate::error::{Fault, Optional, Result};
 use crate::transport::response::check_status;
 use crate::transport::{Engine, Request};
@@ -55,6 +55,10 @@ impl Content {
             layers: layers.map(str::to_owned).collect(),
             settings: settings.into_iter().filter(is_set).collect(),
         }
+    }
+
+    pub(crate) fn labels(&self) -> Labels<'_> {
+        Labels(&self.settings["Labels"])
     }
 
     /// Whether the engine has reported the content. The containerd store reports none for an image

@@ -10,31 +10,24 @@ use serde_json::Value;
 use time::OffsetDateTime;
 
 use super::downtime::Downtime;
-use crate::docker::{Container, Json, Labels, is_user_network, labels};
+use crate::docker::{Container, Labels, is_user_network, labels};
 use crate::model::OriginalRequest;
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, Data, Defect, Details, Generation, Order, Place,
 };
 
 /// The limits of a summary, so that it fits into a record.
-const MAX_LABELS: usize = 24;
 const MAX_LABEL_BYTES: usize = 600;
+const MAX_ALL_LABEL_BYTES: usize = 8_000;
+const MAX_NETWORKS: usize = 32;
 const MAX_DATA_BYTES: usize = 2_000;
 /// The labels that a summary leaves out, because they are long, can be secret, or are added in a normal form.
 #[rustfmt::skip]
 const OMITTED_LABELS: [&str; 8] = [
-    label::PLACEMENT, label::CHECK, label::FORMER_ADDRESSES, labels::GENERATION, labels::SPEC, labels::FILES, labels::REQUEST, labels::SIDECARS,
+    label::PLACEMENT, label::SERVICE, label::FORMER_ADDRESSES, labels::GENERATION, labels::SPEC, labels::FILES, labels::REQUEST, labels::SIDECARS,
 ];
-/// The labels that a summary keeps first, beside those of the placement.
-const NEEDED_LABELS: [&str; 7] = [
-    label::UNHEALTHY,
-    label::REVISION,
-    label::SERVICE,
-    label::INGRESS,
-    label::HOME,
-    label::FAILOVER,
-    label::NODE,
-];
+/// The labels that only volumes have.
+const VOLUME_LABELS: [&str; 2] = [labels::VOLUME, labels::TRANSFER];
 
 /// What the publisher knows about a container.
 #[derive(Debug)]
@@ -87,7 +80,7 @@ impl Observation<'_> {
             bytes <= MAX_DATA_BYTES
         });
         let networks = (listed.networks()).filter_map(|name| cluster_networks.get(name).cloned());
-        let networks = networks.chain(networks_of_labels(listed.labels()));
+        let networks = networks.chain(networks_of_labels(listed.labels()).take(MAX_NETWORKS));
         let created = listed.json["Created"].as_i64().unwrap_or_default();
         let condition = self.condition();
         // The events of a stop can precede this agent. A job then counts as stopped unless it has exited with 0.
@@ -102,6 +95,7 @@ impl Observation<'_> {
             name: listed.name().to_owned(),
             image: OriginalRequest::of(listed.labels())
                 .image
+                .filter(|name| name.len() <= MAX_LABEL_BYTES)
                 .unwrap_or_else(|| listed.image_name().to_owned()),
             created,
             is_running: listed.is_running(),
@@ -210,20 +204,17 @@ fn networks_of_labels(labels: Labels<'_>) -> impl Iterator<Item = String> {
     })
 }
 
-/// Selects the labels that Compose and the endpoint need. Others can be large or secret.
+/// Selects the labels that Compose and the endpoint need. Others can be large or secret, and an image can add any number of them.
 pub(super) fn summary_labels(labels: Labels<'_>) -> Value {
-    let mut selected = Vec::from_iter(labels.0.entries().filter(|(name, value)| {
-        (name.starts_with(labels::COMPOSE_PREFIX) || name.starts_with("arpanet."))
-            && !OMITTED_LABELS.contains(&name.as_str())
-            && name.len() + value.to_string().len() <= MAX_LABEL_BYTES
-    }));
-    selected.sort_by_key(|(name, _)| {
-        let is_needed =
-            name.starts_with(label::PLACEMENT) || NEEDED_LABELS.contains(&name.as_str());
-        (!is_needed, name.starts_with("arpanet."))
+    let mut bytes = 0;
+    let names = labels::READ.iter().chain(&VOLUME_LABELS).copied();
+    let names = names.filter(|name| labels.has(name) && !OMITTED_LABELS.contains(name));
+    let selected = names.filter_map(|name| {
+        let value = &labels.0[name];
+        let size = Some(name.len() + value.to_string().len());
+        bytes += size.filter(|size| *size <= MAX_LABEL_BYTES)?;
+        (bytes <= MAX_ALL_LABEL_BYTES).then(|| (name, value.clone()))
     });
-    let selected = selected.into_iter().take(MAX_LABELS);
-    let selected = selected.map(|(name, value)| (name.as_str(), value.clone()));
     let service = labels.service().map(|name| (label::SERVICE, name.into()));
     let generation = Generation::of(labels).map(|own| (labels::GENERATION, own.to_label().into()));
     selected.chain(service).chain(generation).collect()

@@ -7,6 +7,7 @@ use arpanet_core::application::{DuplicateKind, StuckRemoval};
 use arpanet_core::cluster::ClusterEvent;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use serde_json::Value;
 use time::OffsetDateTime;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{sleep, timeout};
@@ -35,9 +36,9 @@ const BATCH_TIME: Duration = Duration::from_millis(50);
 /// first start fails.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 #[rustfmt::skip]
-const ACTIONS: [&str; 18] = [
+const ACTIONS: [&str; 19] = [
     "create", "start", "kill", "die", "stop", "pause", "unpause", "health_status", "rename", "update", "destroy", "connect", "disconnect",
-    "tag", "pull", "load", "import", "delete",
+    "tag", "pull", "load", "import", "delete", "reload",
 ];
 
 pub(super) async fn run(inventories: Arc<Inventories>, images: Arc<ImageCatalog>) {
@@ -104,7 +105,8 @@ async fn read_events(
     local::on_event(catalog, None).await;
     let queue = &inventories.queue;
     let failed = |error| catalog.site.local.unreachable(&error);
-    while let Some(event) = events.next().await.map_err(failed)? {
+    while let Some(mut event) = events.next().await.map_err(failed)? {
+        remove_shadowed_attribute(inventories, &mut event);
         let (id, attributes) = (event["Actor"]["ID"].text(), &event["Actor"]["Attributes"]);
         match (event["Type"].text(), attributes["container"].as_str()) {
             ("container", _) if attributes["name"].text().starts_with(labels::KEEPER_PREFIX) => {
@@ -132,10 +134,30 @@ async fn read_events(
             }
             ("volume", _) if !is_anonymous(id) => queue.add(|changes| changes.volumes = true),
             ("image", _) => local::on_event(catalog, Some(&event)).await,
+            ("daemon", _) => {
+                let info = inventories.site.local.get("/info").await?;
+                let update = |own: &mut EngineInfo| own.set_runtimes(&info);
+                (inventories.amend(|own| own.info.iter_mut().for_each(update))).await?;
+            }
             _ => {}
         }
     }
     Ok(())
+}
+
+/// Removes the signal or the exit code of an event if a label has replaced it. The event then counts as a stop, or as a failure.
+///
+/// Docker writes the labels of a container, also those of its image, over the attributes with their names.
+fn remove_shadowed_attribute(inventories: &Inventories, event: &mut Value) {
+    let name = match event["Action"].text() {
+        "kill" => "signal",
+        "die" => "exitCode",
+        _ => return,
+    };
+    let listed = inventories.last_listed(ContainerId::new(event["Actor"]["ID"].text()));
+    if listed.is_some_and(|listed| listed.labels().has(name)) {
+        event["Actor"]["Attributes"][name] = Value::Null;
+    }
 }
 
 /// Follows the health checks of the label `arpanet.check`. The engine does not run them, so it
@@ -202,13 +224,12 @@ async fn apply_changes(
 async fn engine_info(inventories: &Inventories) -> Result<EngineInfo> {
     let site = &inventories.site;
     let (version, info) = tokio::try_join!(site.local.get("/version"), site.local.get("/info"))?;
-    let runtimes = info["Runtimes"].entries().map(|(name, _)| name.clone());
     let parse = |field: &str| version[field].text().parse().ok();
     let max = parse("ApiVersion").ok_or_else(|| Error::internal("the engine has no version"))?;
     let min = parse("MinAPIVersion").unwrap_or(ApiVersion(1, 24));
     inventories.health.lock().data_directory = info["DockerRootDir"].text().to_owned();
     let mut components = version["Components"].items().iter();
-    Ok(EngineInfo {
+    let mut described = EngineInfo {
         version: version["Version"].text().to_owned(),
         api: ApiVersions { min, max },
         architecture: version["Arch"].text().to_owned(),
@@ -229,8 +250,11 @@ async fn engine_info(inventories: &Inventories) -> Result<EngineInfo> {
         replaces_containers: site.cluster.overlay().capabilities().redirects,
         files: Some(site.config.state_dir.join(COPIES_DIRECTORY)),
         published_capability: Some(Capability::LATEST),
-        runtimes: runtimes.collect(),
-    })
+        runtimes: Default::default(),
+        default_runtime: String::new(),
+    };
+    described.set_runtimes(&info);
+    Ok(described)
 }
 
 /// Applies changes to the local inventory, and publishes it.

@@ -244,6 +244,7 @@ mod tests {
                 replaces_containers: true,
                 files: None,
                 runtimes: BTreeSet::new(),
+                default_runtime: String::new(),
                 lacks_userland_proxy: false,
                 has_unlimited_logs: false,
                 reserved_ports: Default::default(),

@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
+use super::runtimes;
 use crate::docker::{
     ApiVersion, Container, ContainerIdBuf, ContainerKey, ContainerKeyBuf, ContainerName, Endpoints,
     Settings,
 };
 use crate::error::Result;
 use crate::files::uploads::{self, Upload};
-use crate::model::{AnyContainer, Caller};
+use crate::images::local::{Content, LocalImage};
+use crate::model::{AnyContainer, Caller, image_labels};
 use crate::networks;
 use crate::transport::store::{self, Stored};
 use crate::transport::{Engine, Parameters, RemovalOptions, Site, peer_requests};
@@ -77,8 +79,8 @@ pub(super) struct Blueprint<'a> {
     pub(super) name: &'a ContainerName,
     pub(super) parameters: &'a Parameters,
     pub(super) settings: &'a Settings,
-    /// The id of its image on its node, if that is known.
-    pub(super) image_id: Option<&'a str>,
+    /// Its image as its node has it, if that is known.
+    pub(super) image: Option<&'a LocalImage>,
     /// Only a container of this node can get uploads.
     pub(super) uploads: &'a [Upload],
 }
@@ -90,7 +92,8 @@ impl Blueprint<'_> {
         let names = networks.iter();
         let copies = names.map(|name| networks::wait_on(site, engine, name));
         try_join_all(Vec::from_iter(copies)).await?;
-        let mut settings = self.settings.clone();
+        let complete = self.without_inherited_labels(engine).await?;
+        let mut settings = complete.clone();
         let further = match self.purpose {
             // A client of Docker's API gets the engine's own answer to several networks.
             Purpose::Request { .. }
@@ -101,10 +104,14 @@ impl Blueprint<'_> {
             _ => settings.take_further_endpoints(),
         };
         let creation = engine.create(self.name, self.parameters, &settings);
-        let (created, ()) = tokio::join!(creation, self.remember(engine));
+        let (created, ()) = tokio::join!(creation, self.remember(engine, complete));
         let created = created?;
         let id = created.id();
         let completed = async {
+            // The default runtime can have changed since the placement. A restored container keeps its runtime, which its start checks.
+            if self.purpose != Purpose::Restoration && self.settings.egress().is_some() {
+                runtimes::check(engine, &engine.inspect(id).await?).await?;
+            }
             for (network, endpoint) in &further {
                 engine.connect(id, network, endpoint).await?;
             }
@@ -125,16 +132,30 @@ impl Blueprint<'_> {
         Err(error)
     }
 
+    /// Returns the settings for the engine. The variants of an image can have different labels, so only that of this engine counts.
+    async fn without_inherited_labels(&self, engine: &Engine) -> Result<Settings> {
+        let mut settings = self.settings.clone();
+        let content = match self.image {
+            // The settings of an inspection have all labels.
+            _ if self.purpose == Purpose::Restoration => return Ok(settings),
+            Some(image) => image.content.clone(),
+            None => Content::of(&engine.image(settings.image()).await?),
+        };
+        let inherited = content.is_known().then(|| content.labels());
+        image_labels::override_inherited(&mut settings, inherited);
+        Ok(settings)
+    }
+
     /// A full disk or an earlier release must not fail a creation. A move then uses the inspection.
-    async fn remember(&self, engine: &Engine) {
+    async fn remember(&self, engine: &Engine, settings: Settings) {
         if self.purpose == Purpose::Restoration {
             return;
         }
-        let image = |id: &str| (self.settings.image().to_owned(), id.to_owned());
+        let image = |own: &LocalImage| (self.settings.image().to_owned(), own.local_id.clone());
         let request = StoredRequest {
             version: self.parameters.version,
-            settings: self.settings.clone(),
-            images: BTreeMap::from_iter(self.image_id.map(image)),
+            settings,
+            images: BTreeMap::from_iter(self.image.map(image)),
         };
         let key = self.settings.labels().key();
         let _ = engine.ask(Remember::with(key, &request)).await;

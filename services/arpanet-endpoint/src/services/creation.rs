@@ -176,7 +176,7 @@ async fn apply(
         name: &plan.name,
         parameters: &survey.facts.request.parameters,
         settings: &plan.settings,
-        image_id: local_image.map(|local| &*local.local_id),
+        image: local_image,
         uploads: &[],
     };
     let create = async {

@@ -27,6 +27,7 @@ pub(crate) mod removals;
 pub(crate) mod replacement;
 mod restarts;
 pub(crate) mod revisions;
+mod runtimes;
 pub(crate) mod spares;
 pub(crate) mod start;
 mod stops;

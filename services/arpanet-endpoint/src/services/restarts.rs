@@ -11,10 +11,10 @@ use arpanet_core::label;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::Services;
 use super::reconciler::{Duty, Wake};
 use super::replacement::readiness;
 use super::start::Inspected;
+use super::{Services, builder, recipe};
 use crate::docker::{ContainerIdBuf, Status};
 use crate::error::Result;
 use crate::inventory::Inventories;
@@ -148,11 +148,12 @@ async fn restart(inventories: &Inventories, known: &ContainerSummary) -> Result<
         return Ok(false);
     }
     let container = site.local.inspect(&known.id).await?;
-    // An invalid check fails for ever.
-    let mut checks = container.labels().to_map();
-    checks.retain(|name, _| {
-        name.starts_with(label::CHECK) || [label::PORT, label::SERVICE].contains(&name.as_str())
-    });
+    // An invalid check fails for ever. An inspection also has the labels of the image, which have no effect.
+    let request = builder::stored_request(site, &container).await;
+    let settings = recipe::requested_settings(&container, request.as_ref());
+    let mut checks = settings.labels().to_map();
+    checks.retain(|name, _| name.starts_with(label::CHECK));
+    checks.extend(settings.labels().select(&[label::PORT, label::SERVICE]));
     let is_futile =
         !container.has_health("unhealthy") && !label::parse(&checks, None).problems.is_empty();
     if container.status() != Status::Running

@@ -3,7 +3,7 @@
 use arpanet_core::{AppAddr, NodeAddr};
 
 use super::addresses::TakeTurn;
-use super::workloads;
+use super::{runtimes, workloads};
 use crate::decisions;
 use crate::docker::{Container, ContainerName};
 use crate::error::{Error, Result};
@@ -33,6 +33,7 @@ impl Inspected<'_> {
         parameters: &Parameters,
     ) -> Result<Change> {
         let (site, engine, container) = (&self.inventories.site, self.engine, self.container);
+        runtimes::check(engine, container).await?;
         Box::pin(workloads::before_start(self.inventories, engine, container)).await?;
         let attempt = || self.start_once(preferred, parameters);
         match attempt().await {
@@ -82,6 +83,7 @@ impl Inspected<'_> {
 
     /// Restarts the container with its current files.
     pub(crate) async fn restart(self, parameters: &Parameters) -> Result<Change> {
+        runtimes::check(self.engine, self.container).await?;
         copies::refresh_on(&self.inventories.site, self.engine, self.container, true).await?;
         self.act_at_home(Verb::Restart, parameters).await
     }

@@ -117,7 +117,7 @@ impl Successor<'_> {
                 stamp.original.ports = bindings;
             }
         }
-        stamp.apply(&mut settings, |name| recipe.settings.labels().has(name));
+        stamp.apply(&mut settings);
 
         let name = temporary_name(&recipe.id, &recipe.name);
         // An interrupted attempt can have left a container with this name.
@@ -129,7 +129,7 @@ impl Successor<'_> {
             name: &name,
             parameters: &site.parameters_for(recipe.version),
             settings: &settings,
-            image_id: None,
+            image: None,
             uploads: &recipe.uploads,
         };
         let created = retry_if_missing(|| blueprint.build(site, engine)).await;
@@ -207,7 +207,7 @@ pub(super) async fn recreate(
         name,
         parameters: &Parameters::default(),
         settings: &settings,
-        image_id: None,
+        image: None,
         uploads: &uploads::stored(site, spare.id()).await?,
     };
     Ok(blueprint.build(site, &site.local).await?.id().to_owned())

@@ -1,7 +1,7 @@
 //! The host of an endpoint: its Docker engine, its files and its ports.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use arpanet_core::cluster::CallStream;
 use arpanet_core::runtime::PublishedPort;
 use futures_util::future::BoxFuture;
-use tokio::net::UnixStream;
+use tokio::net::{UnixStream, lookup_host};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
@@ -56,6 +56,17 @@ pub trait EngineHost: std::fmt::Debug + Send + Sync {
     fn tcp_sockets(&self, process: u32) -> BoxFuture<'_, Option<String>> {
         let _ = process;
         Box::pin(async { None })
+    }
+
+    /// Returns the addresses that the engine would find for the name of a registry. The default uses the resolver of this process.
+    fn resolve<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
+        Box::pin(async move { Ok(lookup_host((name, 0)).await?.map(|own| own.ip()).collect()) })
+    }
+
+    /// Returns the address from which the host would connect to a destination. `None` if that is unknown, which is the default.
+    fn source_address(&self, destination: IpAddr) -> Option<IpAddr> {
+        let _ = destination;
+        None
     }
 }
 
@@ -151,6 +162,17 @@ impl EngineHost for LocalHost {
             |bridge| std::fs::read(format!("/proc/sys/net/ipv4/conf/{bridge}/route_localnet"));
         !(["docker0", "docker_gwbridge"].into_iter().flat_map(read))
             .any(|value| value.starts_with(b"1"))
+    }
+
+    /// Connecting a UDP socket selects a route, and sends nothing.
+    fn source_address(&self, destination: IpAddr) -> Option<IpAddr> {
+        let any = match destination {
+            IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect((destination, 443)).ok()?;
+        Some(socket.local_addr().ok()?.ip())
     }
 
     fn is_port_free(&self, port: PublishedPort) -> bool {

@@ -311,9 +311,8 @@ fn warn_about_missing_check(survey: &Survey) -> Option<String> {
     let (request, image) = (&survey.request, &survey.image);
     let is_restarted = matches!(policy::restart_delay(request.labels()), Ok(Some(_)))
         && !request.labels().is_command();
-    let has_check = image.has_engine_check_with(&request.settings)
-        || request.labels().is_set(label::CHECK)
-        || image.has_label(label::CHECK);
+    let has_check =
+        image.has_engine_check_with(&request.settings) || request.labels().is_set(label::CHECK);
     let (name, check) = (label::UNHEALTHY, label::CHECK);
     (is_restarted && !has_check).then(|| {
         format!(

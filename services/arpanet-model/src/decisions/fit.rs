@@ -17,6 +17,7 @@ use super::request::ContainerRequest;
 use crate::docker::{ApiVersion, Settings, labels};
 use crate::model::{
     AnyContainer, Capability, ContainerSummary, Disk, EngineInfo, Link, Node, Nodes, policy,
+    runtime,
 };
 
 /// The memory that a new container is assumed to use, until its node has reported the real value.
@@ -115,6 +116,9 @@ pub struct Demands {
     /// See [`Settings::is_confined`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_confined: bool,
+    /// Whether it has [`Settings::egress`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_untrusted: bool,
     /// The version of Docker's API without which an engine would ignore one of its settings.
     min_version: Option<ApiVersion>,
     /// The version in which a client requests it.
@@ -149,6 +153,7 @@ impl Demands {
             has_plain_weave_cidr: settings.labels().has_revision()
                 && settings.weave_cidr().is_some(),
             is_confined: settings.is_confined(),
+            is_untrusted: settings.egress().is_some(),
             min_version: settings.min_version(),
             ..Self::default()
         }
@@ -179,6 +184,15 @@ pub fn lacks_restriction(info: &EngineInfo, demands: &Demands) -> Option<String>
     if demands.is_confined && (info.is_podman || info.api.max < DOCKER_28) {
         return Some("lacks Docker 28, which untrusted and opened services need".to_owned());
     }
+    // A successor gets the default runtime of its node, too.
+    let default = &info.default_runtime;
+    if demands.is_untrusted && !default.is_empty() && !runtime::is_filtered(default) {
+        return Some(format!(
+            "has the default runtime {default}, whereas untrusted services need runc or crun"
+        ));
+    }
+    let mut runtimes = info.runtimes.iter();
+    let possible_default = runtimes.find(|name| default.is_empty() && !runtime::is_filtered(name));
     let socket = &demands.socket;
     let cause = if !socket.is_empty() && !info.restricted_sockets.contains_key(socket) {
         format!("without {}={socket}", label::SOCKET)
@@ -187,6 +201,8 @@ pub fn lacks_restriction(info: &EngineInfo, demands: &Demands) -> Option<String>
         format!("in which the variable {variable} grants an address")
     } else if demands.is_confined && info.capability() < Capability::CONFINEMENT {
         "which cannot confine containers".to_owned()
+    } else if let Some(name) = possible_default.filter(|_| demands.is_untrusted) {
+        format!("which might run an untrusted service with {name}")
     } else {
         return None;
     };

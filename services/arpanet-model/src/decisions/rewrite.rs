@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use arpanet_core::{NodeAddr, label};
+use arpanet_core::NodeAddr;
 
 use super::survey::Survey;
-use crate::docker::{Binding, Settings, labels};
+use crate::docker::{Binding, Settings};
 use crate::model::{
-    AnyContainer, ContainerSummary, CopiedFiles, DEFAULT_MODE, ServiceId, Stamp, VolumeLocation,
-    policy,
+    AnyContainer, ContainerSummary, CopiedFiles, ServiceId, Stamp, VolumeLocation, policy,
 };
 
 use crate::docker::mounts::{AGENT_SOCKET, is_agent_socket};
@@ -58,8 +57,7 @@ impl Rewrite<'_> {
         for (name, mounted) in &self.survey.mounted_images {
             settings.rename_mounted_image(name, mounted.alias_on(self.target).unwrap_or(name));
         }
-        stamp.apply(&mut settings, |name| image.has_label(name));
-        self.override_labels_of_image(&mut settings);
+        stamp.apply(&mut settings);
         if settings.labels().is_applied()
             && self
                 .survey
@@ -75,42 +73,13 @@ impl Rewrite<'_> {
         settings
     }
 
-    /// Gives each label that only the image has its default, because an engine does not show where a label has come from.
-    ///
-    /// An image could otherwise give up the container's data, make it fail over, or add it to the service of another project.
-    fn override_labels_of_image(&self, settings: &mut Settings) {
-        let (request, image) = (&self.survey.request, &self.survey.image);
-        let socket = match request.workload().serves_own_host() {
-            true => policy::ENGINE_SOCKET,
-            false => policy::CLUSTER_SOCKET,
-        };
-        let defaults = [
-            (label::DISPOSABLE, "false"),
-            (label::MODE, DEFAULT_MODE),
-            (label::SOCKET, socket),
-            (label::UNHEALTHY, policy::IGNORE_HEALTH),
-            (label::FAILOVER, ""),
-            (label::HOME, ""),
-            (label::NODE, ""),
-            (label::REVISION, ""),
-            (label::UPDATE, ""),
-            (label::UPDATE_TIMEOUT, ""),
-            (labels::CONFIG_HASH, ""),
-        ];
-        for (name, default) in defaults {
-            if image.has_label(name) && request.labels().setting(name).is_empty() {
-                settings.set_label(name, default);
-            }
-        }
-    }
-
     /// Compose gives the container of a `pre_start` hook the aliases of its service, whose old replicas it regards as removed.
     fn is_hook_beside_replicas(&self) -> bool {
         let own = self.survey.request.labels();
         let is_replica = |known: &ContainerSummary| {
             known.is_running && known.service() == ServiceId::declared(own)
         };
-        own.is_set(labels::HOOK) && self.survey.nodes.containers().any(is_replica)
+        own.is_hook() && self.survey.nodes.containers().any(is_replica)
     }
 
     /// Gives the container its copies of files, and the sockets of its node in place of those of Docker and of an agent. Returns the requested sources.

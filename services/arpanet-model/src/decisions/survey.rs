@@ -53,12 +53,6 @@ impl ImageFacts {
         mounts
     }
 
-    /// Whether the image has a label. If no engine has reported its settings, the image may have
-    /// any label, so the result is `true`.
-    pub fn has_label(&self, name: &str) -> bool {
-        !self.is_known || self.settings["Labels"][name].is_string()
-    }
-
     /// Whether the engine runs a health check in a container with this image. The result is `true` if that is unknown.
     pub fn has_engine_check_with(&self, settings: &Settings) -> bool {
         let kind = [&settings.json, &self.settings]

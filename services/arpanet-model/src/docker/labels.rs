@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::SystemTime;
 
 use arpanet_core::ingress::{HomePorts, PublicPort};
-use arpanet_core::label;
+use arpanet_core::{conventions, label};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -55,7 +55,7 @@ pub const SPEC: &str = "arpanet.spec";
 /// The seconds after which a command of the service API is stopped.
 pub const TIMEOUT: &str = "arpanet.timeout";
 
-pub const COMPOSE_PREFIX: &str = "com.docker.compose.";
+pub const COMPOSE_PREFIX: &str = conventions::COMPOSE_PREFIX;
 pub const PROJECT: &str = "com.docker.compose.project";
 pub const SERVICE: &str = "com.docker.compose.service";
 pub const NUMBER: &str = "com.docker.compose.container-number";
@@ -76,6 +76,21 @@ pub const ONE_OFF: &str = "com.docker.compose.oneoff";
 pub const CONFIG_HASH: &str = "com.docker.compose.config-hash";
 /// The same, for the id of its image.
 pub const IMAGE: &str = "com.docker.compose.image";
+
+/// No name in DNS is longer.
+const MAX_SERVICE_BYTES: usize = 253;
+
+/// The labels of containers that the endpoint reads, except for those of health checks and of proxies. No container [inherits](crate::model::image_labels) them.
+///
+/// A summary has them as far as they fit, so those that identify a container come first.
+#[rustfmt::skip]
+pub const READ: &[&str] = &[
+    ID, PROJECT, SERVICE, NUMBER, CONFIG_HASH, ONE_OFF, label::REVISION, REPLICA, ORIGINAL, CALLER, GENERATION, NODE, GROUP, HOME, MEMORY,
+    PORTS, label::PUBLISHED, FORMER_IDS, label::MODE, label::FAILOVER, label::UNHEALTHY, label::DISPOSABLE, label::SOCKET, label::UPDATE,
+    label::UPDATE_TIMEOUT, label::HOME, label::NODE, IMAGE, HOOK, DEPENDS_ON, label::INGRESS, label::SERVICE, label::GROUP, label::NET,
+    label::IP, label::PORT, label::PLUGIN, TIMEOUT, WORKING_DIR, CONFIG_FILES,
+    label::PLACEMENT, label::FORMER_ADDRESSES, FILES, REQUEST, SIDECARS, SPEC,
+];
 
 /// Returns the nanoseconds since 1970.
 pub fn now() -> u64 {
@@ -152,8 +167,9 @@ impl<'a> Labels<'a> {
         self.get(name).trim().trim_matches(['"', '\''])
     }
 
+    /// Whether a label has a value. An empty one only overrides that of an image.
     pub fn has(self, name: &str) -> bool {
-        self.0[name].is_string()
+        !self.get(name).is_empty()
     }
 
     /// Whether a label exists, and is not blank.
@@ -191,8 +207,17 @@ impl<'a> Labels<'a> {
         name.ends_with(ASIDE_SUFFIX) && self.has(PROJECT)
     }
 
+    /// Returns the value of a label that only Compose writes. A container that version 0.1.5 has applied can have it from its image.
+    pub fn of_compose(self, name: &str) -> &'a str {
+        if self.is_applied() {
+            ""
+        } else {
+            self.get(name)
+        }
+    }
+
     pub fn dependencies(self) -> impl Iterator<Item = Dependency<'a>> {
-        self.get(DEPENDS_ON).split(',').filter_map(|item| {
+        self.of_compose(DEPENDS_ON).split(',').filter_map(|item| {
             let mut parts = item.split(':');
             let (service, condition) = (parts.next()?, parts.next()?);
             Some(Dependency {
@@ -228,7 +253,12 @@ impl<'a> Labels<'a> {
 
     /// Whether it runs a single command or a hook in the name of a service.
     pub fn is_command(self) -> bool {
-        self.is_one_off() || self.is_set(HOOK)
+        self.is_one_off() || self.is_hook()
+    }
+
+    /// Whether it runs a hook of Compose. A replica that version 0.1.5 has created can have that label from its image.
+    pub fn is_hook(self) -> bool {
+        self.is_set(HOOK) && !self.is_set(CONFIG_HASH) && !self.is_set(NUMBER)
     }
 
     pub fn is_one_off(self) -> bool {
@@ -261,7 +291,9 @@ impl<'a> Labels<'a> {
         let spec: Value = self.decode(SPEC).unwrap_or_default();
         let name = spec["spec"]["service"]["name"].as_str();
         let name = name.unwrap_or(self.setting(label::SERVICE));
-        (!name.is_empty()).then(|| name.to_owned())
+        (1..=MAX_SERVICE_BYTES)
+            .contains(&name.len())
+            .then(|| name.to_owned())
     }
 
     /// Returns the ports of a container on its home node.

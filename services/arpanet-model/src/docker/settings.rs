@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use arpanet_core::network::Confinement;
+use arpanet_core::network::{Confinement, Destination};
 use arpanet_core::runtime::docker_log_config;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -247,6 +247,14 @@ impl Settings {
     pub fn is_confined(&self) -> bool {
         (self.endpoint_values("DriverOpts"))
             .any(|options| options.field(Confinement::DRIVER_OPTION).has_value())
+    }
+
+    /// Returns the private addresses that it can reach, or `None` unless it is untrusted.
+    pub fn egress(&self) -> Option<Vec<Destination>> {
+        self.endpoint_values("DriverOpts").find_map(|options| {
+            let text = options.field(Confinement::DRIVER_OPTION).text();
+            serde_json::from_str::<Confinement>(text).ok()?.egress
+        })
     }
 
     /// Limits its log, unless it has settings for that.

@@ -168,7 +168,7 @@ pub fn split_temporary_of<'a>(name: &'a str, labels: Labels<'_>) -> Option<(&'a 
 /// Returns the [revision](AnyContainer::revision) of a container with these labels.
 pub fn revision_of(all_labels: Labels<'_>) -> String {
     let settings = all_labels.get(labels::CONFIG_HASH);
-    let image = all_labels.get(labels::IMAGE);
+    let image = all_labels.of_compose(labels::IMAGE);
     format!("{:014x}", stable_hash(&format!("{settings} {image}")))
 }
 

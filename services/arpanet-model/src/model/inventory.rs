@@ -10,9 +10,9 @@ use arpanet_core::ingress::PublicPort;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::DesiredStates;
 use super::{Access, AnyContainer, Capability, ContainerSummary, DataKind, Transfer};
-use crate::docker::{ApiVersions, ContainerIdBuf, ContainerKey, ContainerKeyBuf};
+use super::{DesiredStates, runtime};
+use crate::docker::{ApiVersions, ContainerIdBuf, ContainerKey, ContainerKeyBuf, Json};
 
 /// The last known state of a node's engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -91,6 +91,9 @@ pub struct EngineInfo {
     /// The values of `--runtime` that the engine lists. Empty from a node of version 0.1.3.
     #[serde(default, skip_serializing_if = "is_default")]
     pub runtimes: BTreeSet<String>,
+    /// The [program](super::runtime::program) of its default runtime. Empty from a node of version 0.1.5.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub default_runtime: String,
     /// The socket of the endpoint on that host.
     pub socket: PathBuf,
     /// Its sockets for [restricted](Access::RESTRICTED) access, by the name of that. Empty from a node of version 0.1.3.
@@ -143,6 +146,13 @@ impl EngineInfo {
         self.restricted_sockets.get(&access.to_string())
     }
 
+    /// Reads the runtimes in the engine's response to `GET /info`.
+    pub fn set_runtimes(&mut self, info: &Value) {
+        let names = info["Runtimes"].entries().map(|(name, _)| name.clone());
+        self.runtimes = names.collect();
+        self.default_runtime = runtime::program(info, "").to_owned();
+    }
+
     /// Whether the engine serves requests. Its disk can be full.
     pub fn responds(&self) -> bool {
         matches!(self.fault(), None | Some(EngineFault::DiskFull))
@@ -178,10 +188,12 @@ pub struct UsedPath {
 impl UsedPath {
     /// Limits the size of a record. Containers without a name each count as an owner.
     const MAX_OWNERS: usize = 16;
+    /// An owner comes from labels, which can have any length.
+    const MAX_OWNER_BYTES: usize = 512;
 
     pub fn add_owner(&mut self, path: &str, owner: String) {
         path.clone_into(&mut self.path);
-        if self.owners.len() < Self::MAX_OWNERS {
+        if self.owners.len() < Self::MAX_OWNERS && owner.len() <= Self::MAX_OWNER_BYTES {
             self.owners.insert(owner);
         }
     }

@@ -81,9 +81,7 @@ pub struct Stamp {
 
 impl Stamp {
     /// Replaces the labels of an earlier placement, which tools copy from a container to its replacement.
-    ///
-    /// An image of `docker commit` has such labels, too. So a label without a value is written as empty if the container `can_inherit` it.
-    pub fn apply(self, settings: &mut Settings, can_inherit: impl Fn(&str) -> bool) {
+    pub fn apply(self, settings: &mut Settings) {
         let published = (self.published).map(|ports| published_label(&ports, &self.key));
         let generation = self.generation.map(Generation::to_label);
         let former_addresses = addresses::to_text(&self.former_addresses);
@@ -112,8 +110,7 @@ impl Stamp {
         ];
         settings.remove_labels(label::PLACEMENT);
         for (name, value) in values {
-            let value = value.unwrap_or_default();
-            if !value.is_empty() || can_inherit(name) {
+            if let Some(value) = value.filter(|value| !value.is_empty()) {
                 settings.set_label(name, value);
             }
         }

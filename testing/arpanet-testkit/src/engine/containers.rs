@@ -39,6 +39,10 @@ pub struct Container {
     pub(super) exit: watch::Sender<Option<i64>>,
     /// The id of its image.
     pub(super) image: String,
+    /// The labels of its image.
+    pub(super) image_labels: Value,
+    /// The default runtime of its engine at its creation.
+    runtime: Option<String>,
     pub(super) mounts: Vec<Value>,
     exit_code: i64,
     /// The starts by its restart policy since the last one by a request.
@@ -145,6 +149,11 @@ impl Container {
             },
             "Mounts": self.mounts, "NetworkSettings": self.networks(),
         });
+        if let Some(runtime) = &self.runtime
+            && text(&self.body["HostConfig"]["Runtime"]).is_empty()
+        {
+            inspected["HostConfig"]["Runtime"] = runtime.as_str().into();
+        }
         if has_health {
             inspected["State"]["Health"] = json!({"Status": health});
         }
@@ -364,6 +373,8 @@ impl EngineState {
             log: Vec::new(),
             exit: watch::Sender::new(Some(0)),
             image: text(&image["Id"]).to_owned(),
+            image_labels: image["Config"]["Labels"].clone(),
+            runtime: self.default_runtime.clone(),
             body,
             state: "created",
             is_expected: true,
@@ -478,6 +489,12 @@ impl EngineState {
         }
         if let Some(signal) = signal {
             attributes["signal"] = signal.to_string().into();
+        }
+        // As in Docker, a label replaces the attribute with its name.
+        for name in ["exitCode", "signal"] {
+            if let Some(value) = self.containers[id].body["Labels"].get(name) {
+                attributes[name] = value.clone();
+            }
         }
         self.emit("container", action, id, &attributes);
     }

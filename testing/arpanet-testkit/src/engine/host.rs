@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use arpanet_core::cluster::CallStream;
@@ -19,6 +20,9 @@ use crate::simulation::{ContainerFault, TestImage, World};
 
 /// A program of each host listens on this port.
 pub const PROGRAM_PORT: u16 = 25;
+
+/// The address of each registry for which a test has set none.
+const PUBLIC_REGISTRY: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 200));
 
 /// A host of an [`EngineCluster`](super::EngineCluster).
 #[derive(Debug)]
@@ -195,6 +199,10 @@ impl Mirror {
     fn spec(&self, container: &Container) -> ContainerSpec {
         let mut spec = ContainerSpec::image("image");
         spec.labels = serde_json::from_value(container.body["Labels"].clone()).unwrap_or_default();
+        spec.labels.retain(|name, value| {
+            let in_image = container.image_labels[name].as_str();
+            !(label::is_for_runtime(name) && label::is_inherited(value, in_image))
+        });
         label::parse(&spec.labels, None).apply_to(&mut spec);
         let endpoints = container.endpoints();
         for name in endpoints
@@ -241,6 +249,11 @@ impl EngineHost for FakeHost {
 
     fn is_full<'a>(&'a self, _: &'a str) -> BoxFuture<'a, bool> {
         Box::pin(async { self.engine.state().ailment() == Some(Ailment::DiskFull) })
+    }
+
+    fn resolve<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
+        let known = self.engine.state().registry_addresses.get(name).cloned();
+        Box::pin(async { Ok(known.unwrap_or_else(|| vec![PUBLIC_REGISTRY])) })
     }
 
     fn is_port_free(&self, port: PublishedPort) -> bool {

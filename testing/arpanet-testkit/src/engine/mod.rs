@@ -22,6 +22,7 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
@@ -97,6 +98,10 @@ pub struct EngineState {
     pub creation_delay: Duration,
     /// The `X-Registry-Auth` with which the registry describes any image. With `None`, it needs none. It serves no pulls.
     pub registry_credentials: Option<String>,
+    /// The addresses that its host finds for the names of registries. Any other name has a public address.
+    pub registry_addresses: BTreeMap<String, Vec<IpAddr>>,
+    /// The program of its default runtime. With `None`, it reports no runtimes.
+    default_runtime: Option<String>,
     /// The method and the path of each request so far, without the version.
     pub requests: Vec<String>,
     /// The size of all responses in JSON so far.
@@ -142,6 +147,8 @@ impl FakeEngine {
             refuses_removals: false,
             busy_volume: None,
             registry_credentials: None,
+            registry_addresses: BTreeMap::new(),
+            default_runtime: None,
             requests: Vec::new(),
             response_bytes: 0,
             creation_delay: Duration::ZERO,
@@ -203,6 +210,12 @@ impl EngineState {
         let (sender, receiver) = oneshot::channel();
         self.pause = Some((changes, sender));
         receiver
+    }
+
+    /// Changes the runtime of new containers, as a reload of `daemon.json` does.
+    pub fn set_default_runtime(&mut self, program: &str) {
+        self.default_runtime = Some(program.to_owned());
+        self.emit("daemon", "reload", "", &json!({}));
     }
 
     /// Ends all connections and containers, without events. Also ends the observation.

@@ -199,7 +199,9 @@ impl EngineState {
             ["version"] => Some(
                 json!({"Version": version, "ApiVersion": version, "MinAPIVersion": "1.24", "Arch": "amd64"}),
             ),
-            ["info"] => Some(json!({"DockerRootDir": DATA_ROOT, "LoggingDriver": "json-file"})),
+            ["info"] => Some(
+                json!({"DockerRootDir": DATA_ROOT, "LoggingDriver": "json-file", "DefaultRuntime": self.default_runtime}),
+            ),
             ["networks"] => Some(self.networks.iter().map(network).collect()),
             ["networks", "bridge"] => {
                 let created = humantime::format_rfc3339_nanos(self.started).to_string();

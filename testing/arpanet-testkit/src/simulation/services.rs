@@ -1,5 +1,6 @@
 //! A simulated cluster with Docker engines, for tests of programs that deploy services.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -99,6 +100,16 @@ impl SimulatedCluster {
     #[track_caller]
     pub fn can_connect(&self, container: &str, destination: &str) -> bool {
         self.0.can_connect(container, destination)
+    }
+
+    /// Makes all hosts resolve the name of a registry, without its port, to these addresses. Any other name has a public address.
+    ///
+    /// An untrusted service needs an item in [`registries`](arpanet_core::deployment::ServiceSpec::registries) for a private one.
+    pub fn set_registry_addresses(&self, name: &str, addresses: &[IpAddr]) {
+        for host in &self.0.hosts {
+            let all = &mut host.engine.state().registry_addresses;
+            all.insert(name.to_lowercase(), addresses.to_vec());
+        }
     }
 
     /// Returns the cluster logic of a node, for its drains, events and further calls.

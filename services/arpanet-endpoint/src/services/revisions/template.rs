@@ -27,6 +27,9 @@ pub(crate) struct Template {
     pub(crate) has_hook: bool,
     /// `None` unless an `apply` of version 0.1.5 or later has stored it.
     pub(crate) spec: Option<ServiceSpec>,
+    /// The field of the spec with this name. It is stored apart, because version 0.1.5 rejects a spec with that field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) registries: Vec<String>,
 }
 
 impl Template {
@@ -63,6 +66,7 @@ impl Template {
             source_name: inspected.replica().to_owned(),
             has_hook: store::contains(site, Stored::Hook, inspected.id()).await?,
             spec: None,
+            registries: Vec::new(),
         })
     }
 

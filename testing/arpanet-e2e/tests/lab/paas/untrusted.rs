@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::ErrorKind;
-use arpanet_core::deployment::ServiceSpec;
+use arpanet_core::deployment::{ApplyRequest, ServiceSpec};
 use arpanet_core::runtime::{Check, ContainerSpec};
 
-use crate::test_lab::{DOCKER, TestLab, assert_contains};
+use crate::test_lab::{DOCKER, TestLab, assert_contains, block_on};
 use crate::waiting::{wait_for_eq, wait_for_text};
 
 /// A namespace beside `node1` stands for the internet, and for the private and link-local addresses around a host.
@@ -204,4 +204,56 @@ fn an_engine_that_could_start_it_without_its_filter_gets_no_customer() {
         ),
         false => drop(result.unwrap()),
     }
+}
+
+/// Another name for runc stands for gVisor.
+#[arpanet_live::needs(docker)]
+#[test]
+fn neither_the_image_nor_the_default_runtime_frees_a_customer() {
+    let lab = TestLab::start_with_docker(1);
+    lab.shell(
+        "node1",
+        "mkdir -p /var/lib/other; ln -s $(command -v runc) /var/lib/other/runsc",
+    );
+    let settings = |default: &str| serde_json::json!({"default-runtime": default, "runtimes": {"sandbox": {"path": "/var/lib/other/runsc"}}});
+    lab.configure_docker("node1", &settings("runc"));
+    lab.create_cluster();
+    wait_for_text("node1", || {
+        lab.try_docker("node1", "--context arpanet2 info").out
+    });
+    lab.shell("node1", &format!(
+        "{DOCKER} create --name base arpanet2-lab; {DOCKER} commit -c 'LABEL com.docker.compose.project=blog com.docker.compose.service=db \
+        com.docker.compose.config-hash=1 com.docker.compose.hook=1 arpanet.service=db arpanet_check=tcp:1 signal=1' base hostile; {DOCKER} rm base"
+    ));
+    let container = ContainerSpec::image("hostile").with_command(["sleep", "600"]);
+    let web = ServiceSpec::new("shop/web", container).untrusted(true);
+    lab.apply("node1", &web).unwrap();
+    lab.arpanet2("node1", "run --name single --image hostile -- sleep 600");
+    let api = lab.deployments("node1");
+    let counts = || {
+        let all = block_on(|| api.list()).unwrap().into_iter();
+        Vec::from_iter(all.map(|own| (own.name, own.running)))
+    };
+    wait_for_eq(vec![("shop/web".to_owned(), 1)], counts);
+    assert!(
+        !lab.arpanet2("node1", "status --check")
+            .contains("shop-web-1")
+    );
+
+    let reload = format!(
+        "echo '{}' >/etc/docker/daemon.json; kill -HUP $(cat /run/docker.pid)",
+        settings("sandbox")
+    );
+    lab.shell("node1", &reload);
+    let dry_run = ApplyRequest::new(web.clone().replicas(2)).dry_run(true);
+    wait_for_text("has the default runtime runsc", || {
+        let result = block_on(|| async { api.apply_with(&dry_run).await?.finished().await });
+        format!("{:?}", result.map_err(|error| error.to_string()))
+    });
+    block_on(|| async { api.restart("shop/web").await?.finished().await }).unwrap();
+    let runtime = lab.docker("node1", "inspect -f {{.HostConfig.Runtime}} shop-web-1");
+    assert_eq!(runtime, "runc");
+    block_on(|| async { api.stop("shop/web").await?.finished().await }).unwrap();
+    assert_eq!(lab.docker("node1", "ps -q --filter name=shop-web"), "");
+    assert_eq!(counts(), [("shop/web".to_owned(), 0)]);
 }

@@ -49,7 +49,7 @@ pub(in crate::api) async fn start(
     };
     let _activity = command.begin_activity();
     let step = command.begin_step(client).await?;
-    if all_labels.is_set(labels::HOOK) {
+    if all_labels.is_hook() {
         let started = live.start(&former, parameters).await;
         if started.is_ok() {
             let key = container.key().to_owned();

@@ -142,7 +142,7 @@ fn has_running_job(journal: &Journal, nodes: &Nodes) -> bool {
         .any(|known| {
             let own = known.labels();
             own.get(labels::PROJECT) == project
-                && (own.is_set(labels::HOOK) || jobs.contains(own.get(labels::SERVICE)))
+                && (own.is_hook() || jobs.contains(own.get(labels::SERVICE)))
         })
 }
 

@@ -273,7 +273,10 @@ mod tests {
 
     #[test]
     fn state_format_1_opens_whole() {
-        for path in arpanet_testkit::state_fixtures::find("docker/driver.json") {
+        // The nodes in `history` have confined endpoints.
+        let names = ["docker", "history/node1", "history/node2"];
+        let directories = names.map(arpanet_testkit::state_fixtures::find).concat();
+        for path in directories.iter().map(|own| own.join("driver.json")) {
             let stored: serde_json::Value =
                 serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
             let decoded: DriverState = serde_json::from_value(stored.clone()).unwrap();

@@ -52,7 +52,7 @@ pub(crate) async fn wait(seconds: u64) {
     tokio::time::sleep(Duration::from_secs(seconds)).await;
 }
 
-pub(crate) struct SimulatedCluster(EngineCluster);
+pub(crate) struct SimulatedCluster(pub(crate) EngineCluster);
 
 impl Deref for SimulatedCluster {
     type Target = EngineCluster;

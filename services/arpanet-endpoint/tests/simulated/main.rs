@@ -34,6 +34,7 @@ mod projects;
 mod property;
 mod proxies;
 mod prunes;
+mod released_histories;
 mod repairs;
 mod restarts;
 mod rollbacks;

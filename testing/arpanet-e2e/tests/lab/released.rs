@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::test_lab::{BINARY, SEED, TestLab, assert_contains};
 use crate::waiting::{wait_for, wait_for_text};
 
+const AGENT: &str = "/run/arpanet2/agent.sock";
 const ENDPOINT: &str = "/run/arpanet2/docker.sock";
 
 /// Sends a request to a socket. Prints the first line of the body, or the allowed methods for `OPTIONS`.
@@ -43,7 +44,7 @@ fn read_until(lab: &TestLab, command: &str, text: &str) -> String {
 
 /// Sends `METHOD PATH BODY` to the agent of `node1`. The body is optional.
 fn request(lab: &TestLab, line: &str) -> String {
-    request_at(lab, "/run/arpanet2/agent.sock", line)
+    request_at(lab, AGENT, line)
 }
 
 fn request_at(lab: &TestLab, socket: &str, line: &str) -> String {
@@ -121,6 +122,24 @@ impl KeyRecorder {
                 collect_keys(&format!("{name}: "), &value, &mut self.keys);
             }
             self.transcript += &format!("{step}: {text}\n");
+        }
+    }
+
+    /// Records the keys of all lines of requests that stream their progress. Each must end with a result.
+    fn record_operations(&mut self, requests: &[&str]) {
+        for request in requests {
+            let mut parts = request.splitn(3, ' ');
+            let [method, path, body] = [(); 3].map(|()| parts.next().unwrap_or_default());
+            let curl = format!(
+                "curl -sSm 120 --unix-socket {AGENT} -X {method} --json '{body}' http://agent{path}"
+            );
+            let text = self.lab.shell("node1", &curl);
+            assert_contains(&text, &[r#"{"result":"#]);
+            for line in text.lines() {
+                let value = serde_json::from_str(line).unwrap();
+                collect_keys(&format!("{method} {path}: "), &value, &mut self.keys);
+            }
+            self.transcript += &format!("{request}: {text}\n");
         }
     }
 
@@ -361,13 +380,40 @@ fn json_keys_of_applications() {
         "GET /v1/deployments/blog/db/logs",
         "GET /v1/volumes",
         &format!(r#"POST /v1/commands {{"spec": {spec}, "command": ["echo", "done"]}}"#),
-        "DELETE /v1/deployments/blog/db",
     ]);
 
-    // A crash, a duplicate and an obstacle add their optional keys.
+    // The second revision gives the service a history.
+    recorder.record_operations(&[&apply.replace("started", "updated")]);
+    recorder.record(&[
+        "GET /v1/deployments/blog/db/history",
+        "GET /v1/deployments/blog/db/logs/previous",
+        "GET /v1/deployments/blog/db/spec",
+        "GET /v1/deployments/blog/db/usage",
+        "GET /v1/applications",
+        "history blog/db",
+        "rollback blog/db --yes",
+    ]);
+    recorder.record_operations(&[
+        r#"POST /v1/deployments/blog/db/rollback {"confirm_data": true}"#,
+        "POST /v1/deployments/blog/db/restart",
+        "POST /v1/deployments/blog/db/stop",
+        "POST /v1/deployments/blog/db/start",
+        r#"POST /v1/deployments/blog/db/scale {"replicas": 1}"#,
+    ]);
+    recorder.record(&["DELETE /v1/deployments/blog/db"]);
+
+    // A crash, a duplicate, an obstacle and a project outside of the cluster add their optional keys.
     start(&recorder.lab, "job", "arpanet2-lab false");
     recorder.lab.docker("node2", "volume create copy");
-    for text in ["exited with code 1", "copies", "failover_obstacles"] {
+    recorder.lab.docker("node1", "network create local_default");
+    let local = "--network local_default -l com.docker.compose.project=local -l com.docker.compose.service=web -l com.docker.compose.config-hash=1";
+    recorder.lab.docker_run_idle("node1", "local-web-1", local);
+    for text in [
+        "exited with code 1",
+        "copies",
+        "failover_obstacles",
+        "local_projects",
+    ] {
         wait_for_applications(&recorder.lab, text);
     }
     recorder.record(&["GET /v1/problems", "status"]);

@@ -35,22 +35,29 @@ impl EngineCluster {
         world: World,
         nodes: impl IntoIterator<Item = (Cluster, FakeEngine)>,
     ) -> Self {
-        let hosts = Vec::from_iter(nodes.into_iter().map(|(node, engine)| {
-            let mut host = Host::new(node.local_node(), engine);
-            host.attach(&world, node);
-            host
-        }));
-        let endpoints = Arc::default();
-        let cluster = Self {
-            world,
-            hosts,
-            endpoints,
-        };
+        let cluster = Self::without_endpoints(world, nodes);
         for host in 0..cluster.hosts.len() {
             cluster.start_endpoint(host).await;
         }
         cluster.settle().await;
         cluster
+    }
+
+    /// Gives each node of a world an engine. A test can fill the disks before it [starts the endpoints](Self::start_endpoint).
+    pub fn without_endpoints(
+        world: World,
+        nodes: impl IntoIterator<Item = (Cluster, FakeEngine)>,
+    ) -> Self {
+        let hosts = Vec::from_iter(nodes.into_iter().map(|(node, engine)| {
+            let mut host = Host::new(node.local_node(), engine);
+            host.attach(&world, node);
+            host
+        }));
+        Self {
+            world,
+            hosts,
+            endpoints: Arc::default(),
+        }
     }
 
     /// Returns the node of a host that is on.

@@ -110,6 +110,7 @@ class SelectTests(unittest.TestCase):
             "upgrade::test__needs_docker_second_release": True,
             "upgrade::test__needs_docker_third_release": True,
             "upgrade::test__needs_docker_fourth_release": True,
+            "upgrade::test__needs_docker_fifth_release": True,
             "upgrade::test__needs_docker_previous": False,
             "endpoint_clients::deploys::test::with_compose_5__needs_conda": True,
             "endpoint_clients::deploys::test::with_compose_2__needs_clients": False,

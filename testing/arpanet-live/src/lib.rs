@@ -6,7 +6,7 @@
 use proc_macro::{Ident, TokenStream, TokenTree};
 
 /// CONTRIBUTING.md describes each of these.
-const NAMES: [&str; 19] = [
+const NAMES: [&str; 20] = [
     "root",
     "docker",
     "current-docker",
@@ -21,6 +21,7 @@ const NAMES: [&str; 19] = [
     "second-release",
     "third-release",
     "fourth-release",
+    "fifth-release",
     "faketime",
     "qemu",
     "wireguard",

@@ -4,8 +4,8 @@ use itertools::Itertools;
 
 use crate::tcp_stream::{EchoStream, check_stalls};
 use crate::test_lab::{
-    BINARY, SEED, TestLab, assert_contains, check_error, fourth_release, previous_release,
-    second_release, third_release,
+    BINARY, SEED, TestLab, assert_contains, check_error, fifth_release, fourth_release,
+    previous_release, second_release, third_release,
 };
 use crate::waiting::{wait_for_eq, wait_for_success, wait_for_text};
 
@@ -35,6 +35,12 @@ fn upgrades_and_downgrades_the_third_release() {
 #[test]
 fn upgrades_and_downgrades_the_fourth_release() {
     upgrade_and_downgrade(&fourth_release(), |_, _| {});
+}
+
+#[arpanet_live::needs(docker, fifth-release)]
+#[test]
+fn upgrades_and_downgrades_the_fifth_release() {
+    upgrade_and_downgrade(&fifth_release(), |_, _| {});
 }
 
 /// Upgrades one node after the other, and goes back. `check_upgraded` gets the rules of `node1` before the upgrade.

@@ -47,6 +47,7 @@ mod structures;
 mod testcontainers;
 mod traefik;
 mod upgrade;
+mod upgraded_histories;
 mod volumes;
 
 use crate::test_lab::TestLab;

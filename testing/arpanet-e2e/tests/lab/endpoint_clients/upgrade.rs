@@ -18,12 +18,13 @@ use super::prunes::IMAGE_WITH_LINK;
 use super::{HOSTS, wait_for_all_engines};
 use crate::deputies::wait_for_deputies;
 use crate::test_lab::{
-    BINARY, SEED, TestLab, assert_contains, fourth_release, previous_release, third_release,
+    BINARY, SEED, TestLab, assert_contains, fifth_release, fourth_release, previous_release,
+    third_release,
 };
 use crate::waiting::{TIMEOUT, wait_for_eq, wait_for_success, wait_for_text, wait_for_within};
 
 /// Each host has its own copy.
-const PROGRAM: &str = "/var/lib/bin/arpanet2";
+pub(super) const PROGRAM: &str = "/var/lib/bin/arpanet2";
 /// The ingress port of each host.
 const PORTS: [&str; 3] = [
     "192.168.8.120:8080",
@@ -360,10 +361,10 @@ fn each_release_takes_over_from_the_other() {
 }
 
 /// A node of 0.1.4 grants the address in the variable, so no further replica may get such a node.
-#[arpanet_live::needs(docker, current-docker, previous)]
+#[arpanet_live::needs(docker, current-docker, fifth-release)]
 #[test]
 fn a_service_of_apply_keeps_its_replicas_and_loses_the_address_of_its_variable() {
-    let lab = &start_release(&previous_release()).lab;
+    let lab = &start_release(&fifth_release()).lab;
     let mut container = ContainerSpec::image("arpanet2-lab").env("WEAVE_CIDR", "10.3.0.9/8");
     container.command = vec!["sleep".to_owned(), "600".to_owned()];
     container.stop_grace = Some(Duration::ZERO);
@@ -393,11 +394,11 @@ fn a_service_of_apply_keeps_its_replicas_and_loses_the_address_of_its_variable()
     }
 }
 
-/// The previous release stores no desired state, so the upgraded nodes derive it from the containers.
-#[arpanet_live::needs(docker, current-docker, previous)]
+/// Version 0.1.4 stores no desired state, so the upgraded nodes derive it from the containers.
+#[arpanet_live::needs(docker, current-docker, fifth-release)]
 #[test]
 fn services_get_a_history_without_a_replacement_and_a_node_can_go_back() {
-    let project = &start_release(&previous_release());
+    let project = &start_release(&fifth_release());
     let lab = &project.lab;
     let agent = "services:\n  agent: {image: arpanet2-lab, init: true, command: sleep 3600, labels: {arpanet.mode: global}}";
     let file = MOVING_APPLICATION.replace("services:", agent);
@@ -445,16 +446,13 @@ fn services_get_a_history_without_a_replacement_and_a_node_can_go_back() {
     wait_for_success(|| lab.try_arpanet2("node1", "status --check"));
 
     let before = starts();
-    lab.run(
-        "node2",
-        &format!("{PROGRAM} upgrade {}", previous_release()),
-    );
+    lab.run("node2", &format!("{PROGRAM} upgrade {}", fifth_release()));
     wait_for_all_engines(lab);
     assert_eq!(
         project.run("node2", "docker exec shop-db-1 cat /data/row"),
         "apples"
     );
-    load.expect_no_failure("the return to the previous release");
+    load.expect_no_failure("the return to 0.1.4");
     assert_eq!(starts(), before);
 }
 

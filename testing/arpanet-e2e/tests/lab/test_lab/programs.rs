@@ -39,6 +39,12 @@ pub(crate) fn fourth_release() -> String {
     program.expect("ARPANET_FOURTH_RELEASE; see .ci/previous-release")
 }
 
+/// Returns the program of the fifth release, 0.1.4.
+pub(crate) fn fifth_release() -> String {
+    let program = std::env::var("ARPANET_FIFTH_RELEASE");
+    program.expect("ARPANET_FIFTH_RELEASE; see .ci/previous-release")
+}
+
 /// Returns the program of a real weave router, if `ARPANET_WEAVER` is set.
 pub(crate) fn weave_program() -> Option<PathBuf> {
     let program = PathBuf::from(std::env::var_os(WEAVER_VARIABLE)?);

@@ -1,6 +1,7 @@
 //! Addresses that containers have in networks of our driver.
 
-use std::collections::{HashMap, HashSet};
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use arpanet_core::conventions::Suffix;
 use arpanet_core::runtime::{Container, NetRequest};
@@ -26,12 +27,11 @@ pub(crate) struct DriverEndpoint {
 /// Networks in which engines do not resolve container names.
 const NETWORKS_WITHOUT_DNS: [&str; 4] = ["bridge", "host", "none", "podman"];
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum NetworkKind {
-    Ours,
-    /// Created with `--internal`.
-    OursInternal,
-    OtherDriver,
+#[derive(Debug, Clone, Copy, Default)]
+struct NetworkKind {
+    has_our_driver: bool,
+    /// Whether it was created with `--internal`.
+    is_internal: bool,
 }
 
 /// Cache of whether a network belongs to our driver. The driver of a network never changes.
@@ -50,7 +50,7 @@ impl DriverNetworkCache {
         let mut endpoints = Vec::new();
         for (name, settings) in networks(inspected) {
             if let Some((network, endpoint)) = parse_endpoint(inspected, name, settings)
-                && self.kind(client, network).await? != NetworkKind::OtherDriver
+                && self.kind(client, network).await?.has_our_driver
             {
                 endpoints.push(endpoint);
             }
@@ -71,7 +71,7 @@ impl DriverNetworkCache {
                 // Docker 28 has no id after a failed start. A name can be used again, so it is not cached.
                 None => fetch_kind(client, name).await?,
             };
-            if kind.is_some_and(|kind| kind != NetworkKind::OtherDriver) {
+            if kind.is_some_and(|kind| kind.has_our_driver) {
                 return Ok(true);
             }
         }
@@ -92,13 +92,37 @@ impl DriverNetworkCache {
                 is_internal = false;
                 continue;
             }
-            match self.kind(client, id).await? {
-                NetworkKind::OtherDriver => return Ok(true),
-                NetworkKind::Ours => is_internal = false,
-                NetworkKind::OursInternal => {}
+            let kind = self.kind(client, id).await?;
+            if !kind.has_our_driver {
+                return Ok(true);
             }
+            is_internal &= kind.is_internal;
         }
         Ok(is_internal || has_custom_dns(inspected))
+    }
+
+    /// Returns the [`Container::network_order`].
+    ///
+    /// Docker searches the networks in the order in which it chooses the default gateway. Only version 28 and later have priorities.
+    pub(crate) async fn network_order(
+        &self,
+        client: &EngineClient,
+        inspected: &ContainerInspectResponse,
+    ) -> Result<Vec<String>> {
+        let has_dns = |(name, _): &(&String, _)| !NETWORKS_WITHOUT_DNS.contains(&name.as_str());
+        let searched = Vec::from_iter(networks(inspected).filter(has_dns));
+        if searched.len() < 2 {
+            return Ok(Vec::new());
+        }
+        let mut order = BTreeSet::new();
+        for (name, settings) in searched {
+            let id = settings.network_id.as_deref().unwrap_or_default();
+            let is_internal = self.kind(client, id).await?.is_internal;
+            let lacks_ipv6 = settings.ipv6_gateway.as_deref().is_none_or(str::is_empty);
+            let priority = Reverse(settings.gw_priority.unwrap_or_default());
+            order.insert((priority, is_internal, lacks_ipv6, name));
+        }
+        Ok(order.into_iter().map(|(.., name)| name.clone()).collect())
     }
 
     async fn kind(&self, client: &EngineClient, network: &str) -> Result<NetworkKind> {
@@ -107,7 +131,7 @@ impl DriverNetworkCache {
         }
         let Some(kind) = fetch_kind(client, network).await? else {
             // The network was removed after its last container.
-            return Ok(NetworkKind::OtherDriver);
+            return Ok(NetworkKind::default());
         };
         self.cache.lock().insert(network.to_owned(), kind);
         Ok(kind)
@@ -117,13 +141,10 @@ impl DriverNetworkCache {
 /// Returns the kind of the network with this id or name, if it exists.
 async fn fetch_kind(client: &EngineClient, network: &str) -> Result<Option<NetworkKind>> {
     let inspected = if_found(client.inspect_network(network).await)?;
-    Ok(
-        inspected.map(|it| match (it.driver.as_deref(), it.internal) {
-            (Some(DRIVER_NAME), Some(true)) => NetworkKind::OursInternal,
-            (Some(DRIVER_NAME), _) => NetworkKind::Ours,
-            _ => NetworkKind::OtherDriver,
-        }),
-    )
+    Ok(inspected.map(|it| NetworkKind {
+        has_our_driver: it.driver.as_deref() == Some(DRIVER_NAME),
+        is_internal: it.internal == Some(true),
+    }))
 }
 
 /// Whether the container's creator has set DNS servers.

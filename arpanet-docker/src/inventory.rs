@@ -177,6 +177,8 @@ impl ContainerInventory {
                 .driver_networks
                 .needs_engine_dns(&self.client, inspected);
             container.container.needs_engine_dns = needs_engine_dns.await?;
+            let order = self.driver_networks.network_order(&self.client, inspected);
+            container.container.network_order = order.await?;
         }
         driver_endpoints::add_to_container(&mut container.container, endpoints);
         if container.container.state != ContainerState::Running {

@@ -1,5 +1,5 @@
 //! Provides the DNS server with the networks of each container. A container in several networks can resolve the names of all of
-//! them, from any of its addresses. The server also gets the DNS settings of Docker's `daemon.json`.
+//! them, from any of its addresses, and the first network with a name answers. The server also gets the DNS settings of Docker's `daemon.json`.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -7,9 +7,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use arpanet_core::addr::system_range;
+use arpanet_core::cluster::SubsystemContext;
 use arpanet_core::runtime::{Container, ContainerState};
 use arpanet_core::watch::Change;
-use arpanet_core::{Cluster, ContainerName, Runtime};
+use arpanet_core::{AppNet, Cluster, ContainerName, Runtime};
 use arpanet_dns::{DnsServer, SearchList};
 use arpanet_docker::EngineSettings;
 use tokio::sync::oneshot;
@@ -23,6 +24,7 @@ pub(crate) async fn update_clients(
     runtime: Arc<dyn Runtime>,
     server: Arc<DnsServer>,
     sandboxes: Arc<SandboxDns>,
+    context: SubsystemContext,
     engine_socket: PathBuf,
     sets_upstreams: bool,
     clients_loaded: oneshot::Sender<()>,
@@ -55,14 +57,33 @@ pub(crate) async fn update_clients(
         }
         for ip in table.apply(change) {
             let mut client = table.client(ip).cloned();
-            if let Some(client) = &mut client {
+            let mut local = Vec::new();
+            if let Some((client, cluster)) = client.as_mut().zip(context.cluster.upgrade()) {
                 client.needs_engine_dns |= has_private_server(client, &engine_servers);
+                let order = &client.network_order;
+                cluster
+                    .plumbing()
+                    .sort_for_lookups(&mut client.networks, order);
+                local = local_networks(&cluster, order);
             }
+            server.set_local_networks(ip, local);
             server.set_client_networks(ip, client.as_ref().map(|client| client.networks.clone()));
             sandboxes.set_inspected(ip, client);
         }
         clients_loaded.take();
     }
+}
+
+/// Returns the host-local networks among those of a container, each with the cluster's networks that follow it.
+fn local_networks(cluster: &Cluster, network_order: &[String]) -> Vec<(String, Vec<AppNet>)> {
+    let (mut local, mut later) = (Vec::new(), Vec::new());
+    for name in network_order.iter().rev() {
+        match cluster.plumbing().engine_network(name) {
+            Some(network) => later.push(network.net),
+            None => local.push((name.clone(), later.clone())),
+        }
+    }
+    local
 }
 
 /// Returns the servers of the engine that the agent can query for containers. Other nodes are omitted, because they could forward
@@ -142,6 +163,7 @@ impl ClientTable {
         let addresses = Cluster::container_addresses(container);
         let client = InspectedClient {
             networks: addresses.iter().filter_map(|addr| addr.net()).collect(),
+            network_order: container.network_order.clone(),
             needs_engine_dns: container.needs_engine_dns,
         };
         let ips: Vec<Ipv4Addr> = addresses.iter().map(|addr| addr.ip()).collect();

@@ -110,6 +110,11 @@ impl ClusterDns {
         }
     }
 
+    /// Returns `None` while the server is not running.
+    pub(crate) fn server(&self) -> Option<Arc<DnsServer>> {
+        self.server.lock().clone()
+    }
+
     /// Returns a recommendation to the operator, if any.
     pub(crate) fn advice(&self) -> Option<String> {
         self.anonymous_access.as_ref()?.advice()
@@ -130,7 +135,7 @@ impl ClusterDns {
     /// # Errors
     /// [`ErrorKind::Unavailable`] while the server is not running.
     pub(crate) async fn resolve(&self, name: &str) -> Result<Vec<Ipv4Addr>> {
-        let server = self.server.lock().clone().ok_or_else(|| {
+        let server = self.server().ok_or_else(|| {
             let message = "the DNS server is not running";
             Error::new(ErrorKind::Unavailable, message)
         })?;
@@ -185,6 +190,7 @@ impl Subsystem for ClusterDns {
             Arc::clone(&self.runtime),
             Arc::clone(&server),
             sandboxes,
+            context.clone(),
             self.settings.engine_socket.clone(),
             self.settings.uses_host_resolvers,
             clients_loaded,

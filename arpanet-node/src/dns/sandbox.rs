@@ -50,6 +50,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct InspectedClient {
     pub(crate) networks: Vec<AppNet>,
+    /// See [`Container::network_order`](arpanet_core::runtime::Container::network_order).
+    pub(crate) network_order: Vec<String>,
     pub(crate) needs_engine_dns: bool,
 }
 
@@ -81,7 +83,12 @@ struct Sandbox {
 
 impl SandboxTable {
     /// Describes the container with these addresses. The runtime reports it only after its start.
-    fn client(&self, path: &Path, addresses: &[AppAddr]) -> ContainerClient {
+    fn client(
+        &self,
+        context: &SubsystemContext,
+        path: &Path,
+        addresses: &[AppAddr],
+    ) -> ContainerClient {
         let inspected = addresses
             .iter()
             .find_map(|addr| self.inspected.get(&addr.ip()));
@@ -90,6 +97,11 @@ impl SandboxTable {
         if let Some(hidden) = self.hidden_networks.get(path) {
             networks.retain(|net| !hidden.contains(net));
         }
+        if let Some(cluster) = context.cluster.upgrade() {
+            let order = inspected.map_or(&[][..], |client| &client.network_order);
+            cluster.plumbing().sort_for_lookups(&mut networks, order);
+        }
+        networks.dedup();
         let engine_names = match inspected {
             None => EngineNames::Unknown,
             Some(client) if client.needs_engine_dns => EngineNames::All,
@@ -132,7 +144,7 @@ impl SandboxDns {
         for (path, sandbox) in state.sandboxes.iter().filter(has_address) {
             sandbox
                 .client
-                .send_replace(state.client(path, &sandbox.addresses));
+                .send_replace(state.client(&self.context, path, &sandbox.addresses));
         }
     }
 
@@ -160,7 +172,7 @@ impl SandboxDns {
         let (attempt, first_attempt) = oneshot::channel();
         {
             let mut state = self.state.lock();
-            let client = state.client(path, &addresses);
+            let client = state.client(&self.context, path, &addresses);
             if let Some(sandbox) = state.sandboxes.get_mut(path) {
                 sandbox.addresses = addresses;
                 sandbox.client.send_replace(client);

@@ -167,6 +167,14 @@ impl Subsystem for EndpointSubsystem {
                 dns.set_hidden_containers(&removed.borrow_and_update());
             }
         });
+        let (mut names, dns) = (endpoint.declared_names(), Arc::clone(&self.dns));
+        tasks.spawn_boxed(async move {
+            while names.changed().await.is_ok() {
+                if let Some(server) = dns.server() {
+                    server.set_declared_names(names.borrow_and_update().clone());
+                }
+            }
+        });
         *running = Some(RunningEndpoint {
             endpoint,
             tasks,

@@ -11,7 +11,7 @@ use tokio::net::TcpSocket;
 pub struct ContainerClient {
     /// An address of the container. It identifies the container's share of connections and forwarded queries.
     pub ip: Ipv4Addr,
-    /// The networks whose names the container resolves.
+    /// The networks whose names the container resolves. The first one that has a name provides all its addresses.
     pub networks: Vec<AppNet>,
     /// The names that the container engine resolves for it.
     pub engine_names: EngineNames,

@@ -76,6 +76,10 @@ impl QueryHandler {
         })
     }
 
+    pub(crate) fn index(&self) -> RwLockReadGuard<'_, Index> {
+        read(&self.index)
+    }
+
     pub(crate) fn index_mut(&self) -> RwLockWriteGuard<'_, Index> {
         write(&self.index)
     }

@@ -11,6 +11,7 @@ use arpanet_core::watch::Change;
 use arpanet_core::{AppNet, ExactName, InstanceId, NodeAddr, SystemSubnet};
 
 use crate::client::DnsClient;
+use crate::declared_names::DeclaredNames;
 use crate::query_name::with_hyphens;
 use crate::search_list::SearchList;
 
@@ -61,6 +62,8 @@ pub(crate) struct MatchingInstances<'a> {
     distance: usize,
     tag: Option<&'a str>,
     scope: NameScope<'a>,
+    /// The network of the client that has the name. If there is one, the instances of all other networks are invisible.
+    pub(crate) network: Option<AppNet>,
     /// The best rank of all instances that the client can see.
     rank: Option<NameRank>,
     /// The number of instances with that rank.
@@ -87,6 +90,7 @@ pub(crate) struct Index {
     hidden: BTreeSet<(NodeAddr, AppNet)>,
     /// The instances whose ids start with one of these texts have no names.
     hidden_id_prefixes: BTreeSet<String>,
+    pub(crate) declared: DeclaredNames,
     pub(crate) search_list: SearchList,
 }
 
@@ -286,7 +290,22 @@ impl Index {
         name: &'a str,
         client: DnsClient<'a>,
     ) -> MatchingInstances<'a> {
-        self.matching(name, None, NameForm::Bare, client)
+        let matching = self.matching(name, None, NameForm::Bare, self.networks_of_client(client));
+        match (client, matching.network) {
+            // Only the container engine has the addresses in a host-local network.
+            (DnsClient::Container(container), Some(net))
+                if self.declared.is_local_before(container.ip, name, net) =>
+            {
+                MatchingInstances {
+                    entry: None,
+                    network: None,
+                    rank: None,
+                    count: 0,
+                    ..matching
+                }
+            }
+            _ => matching,
+        }
     }
 
     /// Looks up `[TAG.]NAME.service.DOMAIN`.
@@ -300,15 +319,16 @@ impl Index {
             DnsClient::Address(_) => NameForm::Expanded,
             DnsClient::Container(_) | DnsClient::HostResolver => NameForm::Service,
         };
-        self.matching(name, tag, form, client)
+        self.matching(name, tag, form, self.networks_of_client(client))
     }
 
-    fn matching<'a>(
+    /// Looks up a name for a container with these networks, or for a host.
+    pub(crate) fn matching<'a>(
         &'a self,
         name: &'a str,
         tag: Option<&'a str>,
         form: NameForm,
-        client: DnsClient<'a>,
+        networks: Option<&'a [AppNet]>,
     ) -> MatchingInstances<'a> {
         let mut matching = MatchingInstances {
             entry: self.names.get(&*with_hyphens(name)),
@@ -316,10 +336,8 @@ impl Index {
             service_distance: name.bytes().filter(|byte| *byte == b'_').count(),
             distance: 0,
             tag,
-            scope: NameScope {
-                networks: self.networks_of_client(client),
-                form,
-            },
+            scope: NameScope { networks, form },
+            network: None,
             rank: None,
             count: 0,
         };
@@ -329,13 +347,38 @@ impl Index {
                 visible.filter_map(|(_, target)| Some((target.net, matching.distance_to(target)?))),
             );
         }
+        matching.network = self.first_network(matching);
         for (rank, _) in matching.ranked() {
             if matching.rank.is_none_or(|best| rank < best) {
                 (matching.rank, matching.count) = (Some(rank), 0);
             }
             matching.count += usize::from(matching.rank == Some(rank));
         }
+        if matching.network.is_some() && matching.is_empty() {
+            matching.rank = Some(NameRank::OwnUnavailable);
+        }
         matching
+    }
+
+    /// Returns the first of the client's networks that has the name. `None` if none of them has a matching instance.
+    ///
+    /// Health and tags do not affect the choice, because the name can belong to another project in the next network.
+    fn first_network(&self, matching: MatchingInstances<'_>) -> Option<AppNet> {
+        let networks = matching.scope.networks?;
+        let has_instance = |matching: MatchingInstances<'_>, net: AppNet| {
+            matching.ranked().any(|(_, target)| target.net == Some(net))
+        };
+        let found = (networks.iter()).position(|net| has_instance(matching, *net))?;
+        let with_any_tag = MatchingInstances {
+            tag: None,
+            ..matching
+        };
+        let has_name = |net: &&AppNet| {
+            (self.declared).contains(**net, matching.name, matching.scope.form)
+                || has_instance(with_any_tag, **net)
+        };
+        let earlier = networks[..found].iter().find(has_name);
+        Some(*earlier.unwrap_or(&networks[found]))
     }
 
     /// Returns the networks of a container. `None` for hosts and plugins, which see the names of all networks.
@@ -394,8 +437,13 @@ impl Index {
             let target = targets.find(is_returned)?;
             Some(target.spellings.first().map_or(&**name, ExactName::as_str))
         });
+        // An address keeps its names, even if an earlier network of the client has them, too.
+        let networks = self.networks_of_client(client).map(|all| {
+            let own = all.iter().find(|net| net.contains(ip));
+            own.map_or(all, std::slice::from_ref)
+        });
         names.filter(move |name| {
-            let mut targets = self.matching(name, None, form, client).targets();
+            let mut targets = self.matching(name, None, form, networks).targets();
             targets.any(|target| is_returned(&target))
         })
     }
@@ -435,9 +483,11 @@ impl<'a> MatchingInstances<'a> {
         self.distance == 0
     }
 
-    /// Whether Consul's DNS would miss instances. It knows neither aliases nor starting instances.
+    /// Whether Consul's DNS would return other instances. It knows neither networks, nor aliases, nor starting instances.
     pub(crate) fn needs_local_answer(&self) -> bool {
+        let mut all = self.entry.iter().flat_map(|entry| &entry.targets);
         self.rank == Some(NameRank::OwnUnavailable)
+            || (self.network.is_some() && all.any(|target| target.net != self.network))
             || self
                 .targets()
                 .any(|target| !target.is_service || target.health == Health::Starting)
@@ -489,11 +539,17 @@ impl<'a> MatchingInstances<'a> {
     }
 
     fn visible(&self) -> impl Iterator<Item = (NameRank, &'a IndexedInstance)> + use<'a> {
-        let Self { tag, scope, .. } = *self;
+        let Self {
+            tag,
+            scope,
+            network,
+            ..
+        } = *self;
         let tag = tag.map(with_hyphens);
         let targets = self.entry.map_or(&[][..], |entry| &entry.targets);
         targets
             .iter()
+            .filter(move |target| network.is_none() || target.net == network)
             .filter(move |target| tag.as_deref().is_none_or(|tag| target.tags.contains(tag)))
             .filter_map(move |target| {
                 Some((

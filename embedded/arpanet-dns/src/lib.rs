@@ -4,6 +4,7 @@
 mod batch;
 mod client;
 mod config;
+mod declared_names;
 mod delegation;
 mod encoding;
 mod fair_semaphore;

@@ -1,17 +1,17 @@
 //! The DNS server: keeps an index of discovery's data, and serves sockets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arpanet_core::discovery::Instance;
-use arpanet_core::discovery::{Member, Selector};
+use arpanet_core::discovery::{Member, NameForm, Selector};
 use arpanet_core::task::JoinSetExt;
 use arpanet_core::watch::Watch;
 use arpanet_core::{AppNet, Discovery, Error, ErrorKind, InstanceId, NodeAddr, Result};
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -154,6 +154,7 @@ impl DnsServer {
             handler: Arc::clone(&self.handler),
             limits,
             kind,
+            inspection: OnceCell::new(),
         })
     }
 
@@ -248,11 +249,38 @@ impl DnsServer {
     }
 
     /// Sets or removes the networks of the local container with this address. Without them, a container is assumed to be only in
-    /// the network that contains its address.
+    /// the network that contains its address. The first network that has a name provides all its addresses.
     pub fn set_client_networks(&self, client: Ipv4Addr, networks: Option<Vec<AppNet>>) {
         self.handler
             .index_mut()
             .set_client_networks(client, networks);
+    }
+
+    /// Sets the host-local networks of the container with this address, each with the cluster's networks that it precedes.
+    ///
+    /// The container's engine resolves a name that is [declared](Self::set_declared_names) in such a network.
+    pub fn set_local_networks(&self, client: Ipv4Addr, networks: Vec<(String, Vec<AppNet>)>) {
+        let declared = &mut self.handler.index_mut().declared;
+        declared.set_local_networks(client, networks);
+    }
+
+    /// Replaces the names of the existing containers, in lower case. Such a name stays in its network while no container with it runs.
+    ///
+    /// A key is the subnet of a network of the cluster, or the name of a host-local network. The service `web` is `web.service`.
+    pub fn set_declared_names(&self, names: BTreeMap<String, BTreeSet<String>>) {
+        self.handler.index_mut().declared.set_names(names);
+    }
+
+    /// Returns the network from which a container with these networks gets a name. `None` if none of them has an instance of it.
+    #[must_use]
+    pub fn network_of_name(
+        &self,
+        name: &str,
+        form: NameForm,
+        networks: &[AppNet],
+    ) -> Option<AppNet> {
+        let (index, name) = (self.handler.index(), name.to_ascii_lowercase());
+        index.matching(&name, None, form, Some(networks)).network
     }
 
     /// Hides the instances that these nodes have in these subnets. Replaces the previous set.

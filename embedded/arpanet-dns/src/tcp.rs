@@ -65,6 +65,7 @@ async fn handle_connection(
     pass: GatePass,
 ) -> std::io::Result<()> {
     let (handler, limits) = (&listener.handler, &listener.limits);
+    listener.wait_for_inspection().await;
     let mut pass = Some(pass);
     let mut message = Vec::new();
     let mut buffer = ResponseBuffer::default();

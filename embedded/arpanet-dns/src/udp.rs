@@ -22,6 +22,7 @@ pub(crate) async fn serve(socket: Arc<UdpSocket>, listener: Arc<DnsListener>) {
             tracing::error!(%error, "a DNS socket failed");
             return;
         }
+        listener.wait_for_inspection().await;
         let pass = listener.handler.gate.enter().await;
         match batch.receive(&socket) {
             Ok(()) => handle_batch(&socket, &listener, &mut batch, &mut buffer, pass),

@@ -181,6 +181,11 @@ impl RecordStore {
         stored.record.value.as_ref()
     }
 
+    /// Returns the version of a record, or of its tombstone.
+    pub(crate) fn version(&self, owner: NodeAddr, key: &str) -> Option<u64> {
+        Some(self.owners.get(&owner)?.records.get(key)?.record.version)
+    }
+
     /// Whether the owner can have another live record.
     pub(crate) fn has_room(&self, owner: NodeAddr) -> bool {
         self.owners

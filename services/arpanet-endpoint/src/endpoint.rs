@@ -1,6 +1,6 @@
 //! Starts and stops an endpoint, and serves its connections.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -54,6 +54,7 @@ pub struct EndpointOptions {
 pub struct Endpoint {
     api: Arc<DockerApi>,
     removed: watch::Receiver<BTreeSet<(NodeAddr, String)>>,
+    names: watch::Receiver<BTreeMap<String, BTreeSet<String>>>,
     _stop_on_drop: DropGuard,
 }
 
@@ -112,7 +113,12 @@ impl Endpoint {
         let images = ImageCatalog::open(Arc::clone(&site)).await?;
         let inventories = Inventories::start(Arc::clone(&images), peers).await?;
         let (report, removed) = watch::channel(BTreeSet::new());
-        site.spawn(applications::report(Arc::clone(&inventories), report));
+        let (report_names, names) = watch::channel(BTreeMap::new());
+        site.spawn(applications::report(
+            Arc::clone(&inventories),
+            report,
+            report_names,
+        ));
         let api = DockerApi::start(Services::start(inventories, images).await);
         deployments::start_duties(&api.services);
         let shared = Arc::clone(&api);
@@ -124,6 +130,7 @@ impl Endpoint {
         Ok(Self {
             api,
             removed,
+            names,
             _stop_on_drop,
         })
     }
@@ -221,6 +228,15 @@ impl Endpoint {
     #[must_use]
     pub fn removed_containers(&self) -> watch::Receiver<BTreeSet<(NodeAddr, String)>> {
         self.removed.clone()
+    }
+
+    /// Watches the DNS names of the containers that exist, including stopped and lost ones. The channel closes when the endpoint stops.
+    ///
+    /// A key is the subnet of a network of the cluster, or the name of a network that only this host has. The latter has only the
+    /// names of running containers. The service `web` of the label `arpanet.service` also has the name `web.service`.
+    #[must_use]
+    pub fn declared_names(&self) -> watch::Receiver<BTreeMap<String, BTreeSet<String>>> {
+        self.names.clone()
     }
 
     /// Ends all connections, and waits for all tasks. Containers keep running. A second call does nothing.

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::try_join;
 
 use super::rollback::{JoinParams, RollbackStep, roll_back};
@@ -14,7 +15,7 @@ use crate::cluster::access::{AppliedRole, serve_admission};
 use crate::cluster::handle::{Cluster, SubsystemContext};
 use crate::cluster::node::{Lifecycle, NodeContext};
 use crate::cluster::records::record;
-use crate::discovery::Instance;
+use crate::discovery::{Instance, REBOOT_KEY};
 use crate::roster::Role;
 use crate::{Error, ErrorKind, Result, SystemSubnet};
 
@@ -66,6 +67,13 @@ pub(crate) async fn start_node(cluster: &Cluster, mode: StartMode<'_>) -> Result
 
 pub(crate) fn node_info(node: &NodeContext, role: Role) -> NodeInfo {
     NodeInfo::new(node.addr, node.identity.name.clone(), role).advertise(node.identity.advertise)
+}
+
+/// Whether this node had containers, and none is attached any more. A restart of the agent alone leaves them attached.
+async fn has_lost_containers(node: &NodeContext, membership: &Membership) -> bool {
+    !membership.ipam.container_addrs.is_empty()
+        && node.overlay.capabilities().attach
+        && (node.overlay.attached().await).is_ok_and(|attached| attached.is_empty())
 }
 
 /// Runs the startup steps. Adds the rollback of each step to `rollback` before the step begins.
@@ -144,6 +152,8 @@ async fn run_startup_steps<'a>(
         configured.step_context("configure the node's addresses")?;
     }
 
+    let has_rebooted = is_resuming && has_lost_containers(node, &membership).await;
+
     rollback.push(if is_resuming {
         RollbackStep::StopDiscovery
     } else {
@@ -160,6 +170,10 @@ async fn run_startup_steps<'a>(
         _ => true,
     });
     if node.discovery.capabilities().records {
+        if has_rebooted {
+            let published = node.discovery.publish(REBOOT_KEY, Bytes::new()).await;
+            published.step_context("publish the node's record")?;
+        }
         // Each of them waits for the acknowledgements of all members.
         let node_record = async {
             let published = node.publish_node_record(BTreeSet::new()).await;
@@ -185,6 +199,7 @@ async fn run_startup_steps<'a>(
     {
         let mut view = node.view();
         view.restore(&membership, settings.subnet_pool.clone());
+        view.has_rebooted = has_rebooted;
         if node.discovery.capabilities().records {
             view.members.set_roster(membership.roster.clone());
         }

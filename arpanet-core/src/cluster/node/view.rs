@@ -37,6 +37,8 @@ pub(crate) struct NodeView {
     pub(crate) checks: CheckScheduler,
     pub(crate) registrations: Registrations,
     pub(crate) ingress: Ingress,
+    /// Whether discovery can still have the instances of containers that have ended in a reboot.
+    pub(crate) has_rebooted: bool,
 }
 
 impl NodeView {
@@ -58,6 +60,7 @@ impl NodeView {
             checks: CheckScheduler::default(),
             registrations: Registrations::default(),
             ingress: Ingress::default(),
+            has_rebooted: false,
         }
     }
 

@@ -98,6 +98,27 @@ impl Plumbing<'_> {
         Some(view.networks.table.for_engines(name)?.to_network())
     }
 
+    /// Sorts the networks of a container into the order in which DNS searches them.
+    ///
+    /// Those in its [`network_order`](crate::runtime::Container::network_order) are first. The others follow as Docker would sort them:
+    /// by name, and internal networks last. A subnet without a name follows those with one.
+    pub fn sort_for_lookups(self, networks: &mut [AppNet], network_order: &[String]) {
+        let table = &self.node().view().networks.table;
+        networks.sort_by_cached_key(|net| {
+            let has_name = |name: &String| table.at(*net).any(|entry| entry.name == *name);
+            let position = network_order.iter().position(has_name);
+            let network = table.default_at(*net).map(NetworkEntry::to_network);
+            let by_name = network.map(|network| (network.settings.internal, network.name));
+            (
+                position.is_none(),
+                position,
+                by_name.is_none(),
+                by_name,
+                *net,
+            )
+        });
+    }
+
     /// Whether a network is known and not removed. Its name can stand for another network that was created at the same time.
     #[must_use]
     pub fn has_network(self, id: NetworkId) -> bool {

@@ -1,7 +1,7 @@
 //! Containers adopted from an earlier process of this node, while the container engine is not available.
 //!
 //! Containers survive a restart of the agent. Until the engine has listed them, their addresses stay attached and claimed,
-//! and their services stay registered.
+//! and their services stay registered. Containers do not survive a reboot, so their instances are then removed at once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use super::applied::{Attachments, ContainerPass};
 use super::report::ReconcileReport;
 use super::writes::{Subject, Writes};
 use crate::cluster::containers::{active_namespace, attach_addrs};
-use crate::cluster::traffic::is_instance_of;
-use crate::discovery::{Health, Instance, Selector};
+use crate::cluster::traffic::{container_of, is_instance_of};
+use crate::discovery::{Health, Instance, REBOOT_KEY, Selector};
 use crate::overlay::{AttachAddr, Attachment};
 use crate::task::JoinSetExt;
 use crate::watch::Change;
@@ -85,26 +85,61 @@ impl ContainerPass<'_> {
         self.write(writes, report).await;
     }
 
-    async fn register_adopted_instances(
+    /// Removes the instances of the containers that have ended in a reboot. The engine can need minutes to list them.
+    pub(super) async fn remove_instances_after_reboot(
         &mut self,
-        attached: &Attachments,
         report: &mut ReconcileReport,
     ) -> Result<()> {
+        if !self.node.view().has_rebooted {
+            return Ok(());
+        }
+        let Some(mut earlier) = self.catalog_instances().await? else {
+            return Ok(());
+        };
+        earlier.retain(|id, instance| {
+            container_of(self.node.addr, instance).is_some()
+                && !self.applied.instances.contains_key(id)
+        });
+        if self
+            .write(Writes::removing(earlier.keys(), []), report)
+            .await
+        {
+            if self.node.discovery.capabilities().records {
+                self.node.discovery.retract(REBOOT_KEY).await?;
+            }
+            self.node.view().has_rebooted = false;
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the catalog has not started yet. Its start then wakes the reconciler.
+    async fn catalog_instances(&mut self) -> Result<Option<BTreeMap<InstanceId, Instance>>> {
         let mut watch = self.node.discovery.watch(Selector::All).await?;
         let instances = match watch.try_next() {
             Some(Some(Change::Snapshot(instances))) => instances,
             _ => BTreeMap::new(),
         };
         if watch.try_next() == Some(Some(Change::Stale)) {
-            // The catalog has not started yet. After its start, it removes old instances within seconds.
+            // After its start, the catalog removes old instances within seconds.
             let wake_reconciler = Arc::clone(&self.node.wake_reconciler);
             self.applied.catalog_wait = JoinSet::new();
             self.applied.catalog_wait.spawn_boxed(async move {
                 while !matches!(watch.next().await, None | Some(Change::Fresh)) {}
                 wake_reconciler.notify_one();
             });
-            return Ok(());
+            return Ok(None);
         }
+        Ok(Some(instances))
+    }
+
+    async fn register_adopted_instances(
+        &mut self,
+        attached: &Attachments,
+        report: &mut ReconcileReport,
+    ) -> Result<()> {
+        let Some(instances) = self.catalog_instances().await? else {
+            return Ok(());
+        };
         let mut writes = Writes::default();
         for instance in adopted_instances(instances, self.node.addr, attached) {
             writes.register(self.applied, instance, Subject::Other);

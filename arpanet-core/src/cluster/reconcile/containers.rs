@@ -21,6 +21,8 @@ impl ContainerPass<'_> {
             let registrations = self.node.view().registrations.changed().clone();
             return self.apply_registrations(registrations, report).await;
         }
+        let removal = self.remove_instances_after_reboot(report).await;
+        report.add_result(removal);
         let containers_known = !self.node.lacks_containers();
         if !containers_known {
             self.republish_adopted(report).await;

@@ -17,7 +17,7 @@ use crate::{AppNet, Error, ErrorKind, NodeAddr, Result};
 pub(crate) const ANNOUNCEMENT_KEY: &str = "overlay";
 
 /// Key of the [`NodeRecord`].
-pub(crate) const NODE_KEY: &str = "node";
+pub(crate) const NODE_KEY: &str = crate::discovery::NODE_KEY;
 
 /// Key of the [`RoleRecord`].
 pub(crate) const ROLE_KEY: &str = "role";

@@ -135,15 +135,17 @@ pub(crate) fn is_instance_of(
     ip: Ipv4Addr,
     instance: &Instance,
 ) -> bool {
-    let mut parts = instance.id.as_str().split(':');
-    let (node, name) = (
-        parts.next(),
-        parts.next().and_then(|name| name.parse().ok()),
-    );
     instance.ip == ip
-        && node == Some(&local_node.to_string())
-        && name.is_some_and(|name: ContainerName| name.replica() == container.replica())
-        && parts.next() == Some(&ip.to_string())
+        && container_of(local_node, instance)
+            .is_some_and(|name| name.replica() == container.replica())
+}
+
+/// Returns the container of this node to which an instance belongs, according to its id.
+pub(crate) fn container_of(local_node: NodeAddr, instance: &Instance) -> Option<ContainerName> {
+    let mut parts = instance.id.as_str().split(':');
+    let (node, name, ip) = (parts.next()?, parts.next()?, parts.next()?);
+    let is_own = node == local_node.to_string() && ip == instance.ip.to_string();
+    name.parse().ok().filter(|_| is_own)
 }
 
 impl Traffic<'_> {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use arpanet_macros::async_impl;
 use bytes::Bytes;
-use futures_util::future::Either;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::AbortHandle;
@@ -14,8 +13,8 @@ use tokio::time::Instant;
 
 use super::merged_instances::MergedInstances;
 use super::{
-    Discovery, DiscoveryCapabilities, Health, Instance, Member, MemberState, Record, RecordKey,
-    Selector, ServiceSummary, WriteResult, summarize,
+    Discovery, DiscoveryCapabilities, Health, Instance, Member, MemberState, NODE_KEY, Record,
+    RecordKey, Selector, ServiceSummary, WriteResult, summarize,
 };
 use crate::admission::{ClusterKeys, Membership, PasswordVerifier};
 use crate::roster::{RecoveryConfirmation, Roster, RosterEntry};
@@ -50,6 +49,7 @@ const MIN_LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 ///   [`Stale`](Change::Stale).
 /// - An instance is suspended if either backend reports that its node is unreachable. The faster backend therefore
 ///   determines how soon a dead node leaves DNS.
+/// - A catalog can keep the instances of a host across its reboot. They stay suspended until its node has removed them.
 #[derive(Debug)]
 pub struct LayeredDiscovery {
     shared: Arc<LayeredState>,
@@ -74,6 +74,8 @@ struct StartedState {
     pending: BTreeMap<InstanceId, Option<Instance>>,
     pending_added: Arc<Notify>,
     catalog_state: CatalogState,
+    /// Whether the cluster logic has published this node's record. Otherwise, the other nodes have none either.
+    has_node_record: bool,
 }
 
 enum CatalogState {
@@ -122,6 +124,7 @@ impl Drop for StartedState {
 struct CatalogWatches {
     instances: Watch<InstanceId, Instance>,
     members: Watch<NodeAddr, Member>,
+    node_records: Option<Watch<(NodeAddr, RecordKey), Record>>,
     merged: MergedInstances,
 }
 
@@ -191,14 +194,23 @@ impl LayeredState {
             }
         }
         self.catalog.start_after_overlay(resuming).await?;
+        let has_node_record = self.with_started("watch", |state| Ok(state.has_node_record))?;
         let mut watches = CatalogWatches {
             instances: self.catalog.watch(Selector::All).await?,
             members: self.members.watch_members().await?,
+            node_records: match has_node_record {
+                true => Some(self.members.watch_records(NODE_KEY).await?),
+                false => None,
+            },
             merged: MergedInstances::default(),
         };
         let closed = || Error::new(ErrorKind::Unavailable, "the catalog was closed");
         let first = watches.members.next().await.ok_or_else(closed)?;
         watches.merged.apply_member_change(first);
+        if let Some(records) = &mut watches.node_records {
+            let first = records.next().await.ok_or_else(closed)?;
+            watches.merged.apply_record_change(first);
+        }
         let first = watches.instances.next().await.ok_or_else(closed)?;
         watches.merged.apply_instance_change(first);
         Ok(watches)
@@ -355,12 +367,22 @@ async fn retry_pending(shared: Weak<LayeredState>, pending_added: Arc<Notify>) {
     }
 }
 
+/// A change of one of the [`CatalogWatches`].
+enum WatchedChange {
+    Instance(Change<InstanceId, Instance>),
+    Member(Change<NodeAddr, Member>),
+    NodeRecord(Change<(NodeAddr, RecordKey), Record>),
+}
+
 /// Forwards the changes of both backends until one of them closes.
 async fn forward_changes(shared: Weak<LayeredState>, mut watches: CatalogWatches) {
     loop {
+        let next_record = async { watches.node_records.as_mut()?.next().await };
         let change = tokio::select! {
-            change = watches.instances.next() => change.map(Either::Left),
-            change = watches.members.next() => change.map(Either::Right),
+            biased;
+            change = watches.instances.next() => change.map(WatchedChange::Instance),
+            Some(change) = next_record => Some(WatchedChange::NodeRecord(change)),
+            change = watches.members.next() => change.map(WatchedChange::Member),
         };
         let Some(shared) = shared.upgrade() else {
             return;
@@ -370,8 +392,11 @@ async fn forward_changes(shared: Weak<LayeredState>, mut watches: CatalogWatches
             return;
         };
         let (changed, stale) = match change {
-            Some(Either::Left(change)) => state.merged.apply_instance_change(change),
-            Some(Either::Right(change)) => (state.merged.apply_member_change(change), None),
+            Some(WatchedChange::Instance(change)) => state.merged.apply_instance_change(change),
+            Some(WatchedChange::Member(change)) => (state.merged.apply_member_change(change), None),
+            Some(WatchedChange::NodeRecord(change)) => {
+                (state.merged.apply_record_change(change), None)
+            }
             None => return state.hub.set_stale(true),
         };
         state.publish(changed);
@@ -433,6 +458,7 @@ impl Discovery for LayeredDiscovery {
                 pending: BTreeMap::new(),
                 pending_added: Arc::default(),
                 catalog_state: CatalogState::Stopped,
+                has_node_record: false,
             });
         }
         Ok(())
@@ -511,7 +537,11 @@ impl Discovery for LayeredDiscovery {
     }
 
     async fn publish(&self, key: &str, value: Bytes) -> Result<WriteResult> {
-        self.shared.members.publish(key, value).await
+        let result = self.shared.members.publish(key, value).await?;
+        if let Some(state) = self.shared.started.lock().as_mut() {
+            state.has_node_record |= key == NODE_KEY;
+        }
+        Ok(result)
     }
 
     async fn retract(&self, key: &str) -> Result<()> {

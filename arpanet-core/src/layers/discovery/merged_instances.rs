@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Health, Instance, Member, MemberState};
+use super::{Health, Instance, Member, MemberState, NODE_KEY, REBOOT_KEY, Record, RecordKey};
 use crate::watch::Change;
 use crate::{InstanceId, NodeAddr};
 
@@ -11,6 +11,8 @@ use crate::{InstanceId, NodeAddr};
 pub(super) struct MergedInstances {
     instances: BTreeMap<InstanceId, Instance>,
     member_states: BTreeMap<NodeAddr, MemberState>,
+    /// The records that start with [`NODE_KEY`].
+    node_records: BTreeMap<(NodeAddr, RecordKey), Record>,
 }
 
 impl MergedInstances {
@@ -57,19 +59,39 @@ impl MergedInstances {
         }
     }
 
+    /// Applies a change of the records that start with [`NODE_KEY`]. Returns the ids of the instances that it affects.
+    pub(super) fn apply_record_change(
+        &mut self,
+        change: Change<(NodeAddr, RecordKey), Record>,
+    ) -> BTreeSet<InstanceId> {
+        let affected = match &change {
+            Change::Snapshot(_) => self.ids(),
+            Change::Upsert((node, _), _) | Change::Removed((node, _)) => self.on_node(*node),
+            Change::Stale | Change::Fresh => BTreeSet::new(),
+        };
+        change.apply_to(&mut self.node_records);
+        affected
+    }
+
+    /// Whether the catalog can still have instances from before a reboot of the node.
+    fn might_be_outdated(&self, node: NodeAddr) -> bool {
+        let record = |key: &str| self.node_records.get(&(node, key.to_owned()));
+        record(NODE_KEY).is_some_and(|record| record.suspended) || record(REBOOT_KEY).is_some()
+    }
+
     /// Returns the ids of all instances.
     pub(super) fn ids(&self) -> BTreeSet<InstanceId> {
         self.instances.keys().cloned().collect()
     }
 
-    /// Returns an instance. It is suspended unless its node is alive.
+    /// Returns an instance. It is suspended unless its node is alive, and has removed its instances from before a reboot.
     pub(super) fn instance(&self, id: &InstanceId) -> Option<Instance> {
         let instance = self.instances.get(id)?.clone();
         let is_alive = matches!(
             self.member_states.get(&instance.node),
             Some(MemberState::Alive | MemberState::Suspect)
         );
-        Some(match is_alive {
+        Some(match is_alive && !self.might_be_outdated(instance.node) {
             true => instance,
             false => instance.health(Health::Suspended),
         })

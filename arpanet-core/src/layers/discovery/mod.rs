@@ -32,6 +32,14 @@ pub use self::spelling::spelling_distance;
 #[doc(hidden)]
 pub use crate::renamed::discovery::*;
 
+/// The key of the record in which a node describes itself. Each start publishes it again.
+pub(crate) const NODE_KEY: &str = "node";
+
+/// The key of a record that exists from a reboot until the node has removed the instances of its earlier containers.
+///
+/// It starts with [`NODE_KEY`], so that one watch has both records in their order.
+pub(crate) const REBOOT_KEY: &str = "node/rebooted";
+
 /// The optional features of a discovery backend. Calls that need a missing feature return
 /// [`Unsupported`](crate::ErrorKind::Unsupported).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -348,7 +356,7 @@ pub fn summarize<'a>(instances: impl IntoIterator<Item = &'a Instance>) -> Vec<S
 /// - Instances and records belong to the node that published them. While the node is unreachable, they are suspended,
 ///   and they are restored at once when it returns. When the node leaves, they are deleted.
 /// - After a restart, a node has only the instances and records that it publishes again. The cluster logic registers
-///   all instances of a node after each start.
+///   all instances of a node after each start. If the node was down, its earlier ones should stay suspended until then.
 #[cfg_attr(feature = "mock", mockall::automock)]
 #[async_trait]
 pub trait Discovery: fmt::Debug + Send + Sync + 'static {

@@ -129,6 +129,10 @@ pub struct Container {
     /// servers, and in the engine's own networks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_engine_dns: bool,
+    /// The names of its networks in the container engine, in the order in which the engine searches them for a DNS name.
+    /// Empty if it has only one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub network_order: Vec<String>,
     /// What the runtime knows about a failure beyond the exit code, such as a lack of memory, a failed start or repeated restarts.
     /// `None` while the container runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -157,6 +161,7 @@ impl Container {
             names_by_ip: BTreeMap::new(),
             exact_names_by_ip: BTreeMap::new(),
             needs_engine_dns: false,
+            network_order: Vec::new(),
             failure: None,
         }
     }

@@ -16,7 +16,7 @@ use arpanet_core::watch::{Change, WatchHub};
 use arpanet_core::{Discovery, Error, ErrorKind, NodeAddr};
 use arpanet_testkit::simulation::World;
 
-use crate::simulated::fixtures::{boot, builder, join};
+use crate::simulated::fixtures::{boot, builder, join, restarting, stored, web};
 
 /// Two nodes with a separate simulation for each layer.
 struct LayeredCluster {
@@ -251,6 +251,46 @@ async fn restarts_after_a_stop() {
     cluster.nodes[0].start_after_overlay(false).await.unwrap();
     cluster.nodes[0].register(web.clone()).await.unwrap();
     assert_eq!(cluster.lookup(0).await, [web]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_instances_that_a_catalog_keeps_across_a_reboot_get_no_traffic() {
+    let LayeredCluster { catalog, .. } = LayeredCluster::new().await;
+    let world = World::new(3);
+    let node = |at: &str| {
+        let (members, catalog) = (world.discovery(at), catalog.discovery(at));
+        let layered = LayeredDiscovery::new(Arc::new(members), Arc::new(catalog));
+        let builder = builder(&world, at).discovery(Arc::new(layered));
+        builder
+            .runtime(Arc::new(world.runtime(at)))
+            .build()
+            .unwrap()
+    };
+    let (observer, host) = (boot(&world, node("0.1")).await, node("0.2"));
+    join(&world, &host, Role::Server, "Apples").await.unwrap();
+    world.start_external("0.2", &restarting(web("w1"))).unwrap();
+    let wait = || tokio::time::sleep(Duration::from_secs(10));
+    let name = "web".parse().unwrap();
+    let found = async || observer.discovery().lookup(&name).await.unwrap().len();
+    wait().await;
+    assert_eq!(found().await, 1);
+
+    world.power_off("0.2");
+    world.stop_engine("0.2");
+    wait().await;
+    world.power_on("0.2");
+    let host = node("0.2");
+    let stays_out = async {
+        for _ in 0..3_000 {
+            assert_eq!(found().await, 0);
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let (resumed, ()) = tokio::join!(host.resume(stored(&world, "0.2")), stays_out);
+    resumed.unwrap();
+    world.start_engine("0.2");
+    wait().await;
+    assert_eq!(found().await, 1);
 }
 
 /// Lets node 0.2 join a cluster with simulated backends, and returns the expected error.

@@ -62,7 +62,7 @@ pub(crate) async fn diagnose_path(
         return Ok(Json(diagnosis));
     }
     let sender = Sender::find(&state, &query.from).await?;
-    let name = TargetName::new(&state, target.host);
+    let mut name = TargetName::new(&state, target.host);
     let (mut steps, addresses) = match parse_address(target.host) {
         Some(ip) => (Vec::new(), vec![ip]),
         None => name.resolve(&sender, &parts.dns).await,

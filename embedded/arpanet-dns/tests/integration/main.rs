@@ -5,6 +5,7 @@
 mod fairness;
 mod forward_zone;
 mod names;
+mod network_order;
 mod pause;
 mod sizes;
 mod test_server;

@@ -39,6 +39,9 @@ const MAX_SUSPICION_NOTICES: u32 = 3;
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const UNREACHABLE_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The position of a node's start count in its incarnations.
+const START_COUNT_SHIFT: u32 = 20;
+
 /// The state of a member according to SWIM.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MemberStatus {
@@ -49,6 +52,8 @@ pub(super) struct MemberStatus {
     notice_count: u32,
     /// Whether the member went down before it acknowledged all writes of this node.
     has_missed_writes: bool,
+    /// The member's records up to this version stay suspended, because it has restarted while it was down.
+    outdated_version: u64,
 }
 
 impl MemberStatus {
@@ -59,6 +64,7 @@ impl MemberStatus {
             since,
             notice_count: 0,
             has_missed_writes: false,
+            outdated_version: 0,
         }
     }
 }
@@ -106,6 +112,16 @@ impl GossipEngine {
     pub(super) fn down_since(&self, node: NodeAddr) -> Option<Duration> {
         let status = self.member_status.get(&node)?;
         (status.state == MemberState::Down).then_some(status.since)
+    }
+
+    fn outdated_version(&self, node: NodeAddr) -> u64 {
+        (self.member_status.get(&node)).map_or(0, |status| status.outdated_version)
+    }
+
+    /// Whether a record is from before a restart during which its owner was down. It stays suspended until it is published again.
+    pub(super) fn is_outdated(&self, owner: NodeAddr, key: &str) -> bool {
+        let outdated = self.outdated_version(owner);
+        outdated > 0 && (self.store.version(owner, key)).is_some_and(|version| version <= outdated)
     }
 
     pub(super) fn known_incarnation(&self, node: NodeAddr) -> u64 {
@@ -164,7 +180,7 @@ impl GossipEngine {
 
     /// Restarts SWIM with a new incarnation and an empty member list.
     pub(super) fn restart_swim(&mut self, incarnation: u64) {
-        let incarnation = incarnation.max(u64::from(self.start_count) << 20);
+        let incarnation = incarnation.max(u64::from(self.start_count) << START_COUNT_SHIFT);
         self.swim = Swim::new(
             SwimId::new(self.local_node.index(), incarnation),
             &self.config,
@@ -211,7 +227,17 @@ impl GossipEngine {
         let Some(node) = wire::node_addr(id.node).filter(|node| *node != self.local_node) else {
             return;
         };
-        let status = MemberStatus::alive(id.incarnation, now);
+        let mut status = MemberStatus::alive(id.incarnation, now);
+        status.outdated_version = self.outdated_version(node);
+        let start_count = id.incarnation >> START_COUNT_SHIFT;
+        if self.member_status.get(&node).is_some_and(|earlier| {
+            earlier.state == MemberState::Down
+                && earlier.incarnation >> START_COUNT_SHIFT < start_count
+        }) {
+            // The host might have rebooted. Records of the new start can have arrived already, and have higher versions.
+            let before_start = start_count.saturating_mul(1 << 32);
+            status.outdated_version = self.store.newest_version(node).min(before_start);
+        }
         let previous = self.member_status.insert(node, status);
         self.report_member(node);
         self.report_suspension(node);
@@ -263,6 +289,7 @@ impl GossipEngine {
             since: now,
             notice_count: 0,
             has_missed_writes: self.drop_from_broadcasts(node, now) || was_lagging,
+            outdated_version: self.outdated_version(node),
         };
         self.member_status.insert(node, status);
         self.direct_probes.remove(&node);

@@ -130,11 +130,22 @@ impl GossipEngine {
             return false;
         };
         let previous_newest = self.store.newest_version(owner);
+        let keys = delta.records.iter().map(|record| &record.key);
+        let outdated = Vec::from_iter(keys.filter(|key| self.is_outdated(owner, key)));
         let delta_result = self.store.apply(owner, delta, now, |record| {
             record.is_signed_by(&self.cluster, &owner_id)
         });
         match delta_result {
-            DeltaResult::Changes(changes) => {
+            DeltaResult::Changes(mut changes) => {
+                // The store reports no change for a record that is published again with the same value.
+                for key in outdated {
+                    if !self.is_outdated(owner, key)
+                        && changes.iter().all(|(changed, _)| changed != key)
+                        && let Some(value) = self.store.get(owner, key)
+                    {
+                        changes.push((key.clone(), Some(value.clone())));
+                    }
+                }
                 self.report_changes(owner, changes);
                 if owner == self.local_node && self.store.newest_version(owner) > previous_newest {
                     self.raise_start_count(now);
@@ -204,12 +215,13 @@ impl GossipEngine {
     }
 
     pub(super) fn report_changes(&mut self, owner: NodeAddr, changes: Changes) {
-        let is_suspended = !self.is_alive(owner);
+        let is_down = !self.is_alive(owner);
         for (key, value) in changes {
             if key == LEFT_KEY {
                 self.report_member(owner);
             }
             if !key.starts_with('~') {
+                let is_suspended = is_down || self.is_outdated(owner, &key);
                 let record = value.map(|value| Record::new(value).suspended(is_suspended));
                 self.events
                     .push_back(GossipEvent::Record { owner, key, record });

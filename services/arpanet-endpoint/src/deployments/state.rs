@@ -61,10 +61,13 @@ fn commands(inventories: &Inventories) -> BTreeMap<String, Vec<Replica>> {
             && !removals.covers(known)
             && let Some(service) = ServiceId::declared(known.labels())
         {
-            let state = node
-                .engine
-                .as_ref()
-                .map_or(ServingState::Lost, |_| ServingState::Running);
+            let is_lost = node.engine.is_none()
+                || (node.is(|info| info.is_stopped)
+                    && !inventories.still_serves(node, &known.name));
+            let state = match is_lost {
+                true => ServingState::Lost,
+                false => ServingState::Running,
+            };
             let command = Replica::new(
                 known.name.to_string(),
                 node.address,

@@ -22,9 +22,9 @@ use super::{Inventories, records, vanished};
 use crate::docker::{Labels, labels};
 use crate::error::{Error, Result};
 use crate::model::{
-    AnyContainer, Condition, ContainerSummary, Difference, EngineInfo, Generation, Order, Place,
-    Protection, Removals, RunState, StoredRevision, Transfer, Transfers, VolumeSummary, Workload,
-    by_service,
+    AnyContainer, Condition, ContainerSummary, Difference, EngineInfo, Generation, NetworkNames,
+    Order, Place, Protection, Removals, RunState, StoredRevision, Transfer, Transfers,
+    VolumeSummary, Workload, by_service,
 };
 use crate::transport::peer_requests;
 
@@ -67,8 +67,12 @@ struct Entry<'a> {
     condition: Condition,
 }
 
-/// Reports each change to the cluster, and the hidden containers to `hidden`.
-pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<ContainerSet>) {
+/// Reports each change to the cluster, the hidden containers to `hidden`, and the names of all containers to `names`.
+pub(crate) async fn report(
+    inventories: Arc<Inventories>,
+    hidden: watch::Sender<ContainerSet>,
+    names: watch::Sender<NetworkNames>,
+) {
     let site = &inventories.site;
     let mut changes = site.nodes.subscribe();
     let mut major_changes = inventories.major_changes.subscribe();
@@ -98,6 +102,8 @@ pub(crate) async fn report(inventories: Arc<Inventories>, hidden: watch::Sender<
             let current = hide(&site.cluster, &snapshot);
             hidden.send_if_modified(|earlier| std::mem::replace(earlier, current) != *earlier);
         }
+        let current = snapshot.names(&site.cluster);
+        names.send_if_modified(|earlier| std::mem::replace(earlier, current) != *earlier);
         // The readers of the applications also read all containers, so the changes of a large cluster are handled together.
         let counts = snapshot
             .members()
@@ -132,7 +138,7 @@ pub async fn observe_applications(cluster: Cluster) -> arpanet_core::Result<()> 
             removals.stops.extend(inventory.stops.clone());
             members.push(Source::member(
                 node,
-                discovered.is_up(node),
+                discovered.is_confirmed(node),
                 inventory.into(),
             ));
         }

@@ -9,6 +9,8 @@ use arpanet_core::watch::{Change, Watch};
 use arpanet_core::{Cluster, NodeAddr, Result};
 use futures_util::StreamExt;
 
+use super::records::INDEX_KEY;
+
 #[derive(Debug)]
 pub(super) struct Discovered {
     member_changes: Watch<NodeAddr, Member>,
@@ -17,6 +19,8 @@ pub(super) struct Discovered {
     pub(super) records: BTreeMap<(NodeAddr, RecordKey), Record>,
     /// The nodes whose membership or records have changed. The owner of this value clears the set after handling them.
     pub(super) changed: BTreeSet<NodeAddr>,
+    /// See [`is_confirmed`](Self::is_confirmed).
+    confirmed: BTreeSet<NodeAddr>,
 }
 
 impl Discovered {
@@ -31,6 +35,7 @@ impl Discovered {
             members: BTreeMap::new(),
             records: BTreeMap::new(),
             changed: BTreeSet::new(),
+            confirmed: BTreeSet::new(),
         })
     }
 
@@ -45,7 +50,21 @@ impl Discovered {
         })?;
         drain(&mut self.record_changes, records, waker, |(node, _)| {
             changed.insert(*node);
-        })
+        })?;
+        for node in &self.changed {
+            let index = self.records.get(&(*node, INDEX_KEY.to_owned()));
+            if !self.is_up(*node) || index.is_some_and(|index| index.suspended) {
+                self.confirmed.remove(node);
+            } else if index.is_some() {
+                self.confirmed.insert(*node);
+            }
+        }
+        Some(())
+    }
+
+    /// Whether a node is up, and has had a published inventory since it came up. Until then, the known one can be from before a reboot.
+    pub(super) fn is_confirmed(&self, node: NodeAddr) -> bool {
+        self.confirmed.contains(&node)
     }
 
     /// Same as [`update`](Self::update), but is ready only when a node has [changed](Self::changed).

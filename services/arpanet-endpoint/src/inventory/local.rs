@@ -16,12 +16,12 @@ use super::records::Records;
 use super::{Inventories, cause, vanished};
 use crate::docker::{
     Container, ContainerId, ContainerIdBuf, ContainerNameBuf, Json, NETWORK_DRIVER, PENDING_SUFFIX,
-    Status, Volume, mounts,
+    Status, Volume, is_user_network, labels, mounts,
 };
 use crate::error::Result;
 use crate::model::{
-    AnyContainer, Caller, ContainerSummary, DataKind, EngineInfo, Inventory, Place, ServiceId,
-    Vanished, VolumeSummary,
+    AnyContainer, Caller, ContainerSummary, DataKind, EngineInfo, Inventory, NetworkNames, Place,
+    ServiceId, Vanished, VolumeSummary, aliases_of,
 };
 use crate::transport::{LocalLock, Request, Selection};
 
@@ -181,11 +181,10 @@ impl LocalInventory {
             container.is_some_and(|container| container.is_running)
         };
         let running = changes.network_events.iter().filter(is_running);
-        let mut ended = BTreeMap::new();
+        let mut settled = BTreeMap::new();
         for id in BTreeSet::from_iter(running.chain(&changes.unsettled)) {
             if !changes.removed.contains(id) {
-                let inspected = inspect(inventories, id).await?;
-                ended.insert(&**id, inspected.filter(|it| !it.is_running()));
+                settled.insert(&**id, inspect(inventories, id).await?);
             }
         }
         let engine = &inventories.site.local;
@@ -203,7 +202,7 @@ impl LocalInventory {
             true => BTreeSet::new(),
             false => cluster_networks(inventories).await?,
         };
-        let mut inspections = Vec::new();
+        let (mut inspections, mut aliases) = (Vec::new(), BTreeMap::new());
         for listed in &list {
             let known = self.inventory.containers.get(listed.id());
             // The polling finds a failed start of a container that has only just been created.
@@ -213,11 +212,21 @@ impl LocalInventory {
                     None => !changes.all_containers && !changes.are_dismissed,
                 };
             let is_needed = needs_inspection(listed, known, changes.downtime.is_some());
-            inspections.push(match ended.remove(listed.id()).flatten() {
-                _ if !is_needed => None,
-                _ if is_untried => Some(listed.clone()),
-                None => inspect(inventories, listed.id()).await?,
-                inspected => inspected,
+            let mut inspected = settled.remove(listed.id()).flatten();
+            let needs_end = is_needed && !is_untried;
+            let known_aliases = known.and_then(|known| known.details.as_ref());
+            let known_aliases = known_aliases.map(|details| details.aliases.clone());
+            let known_aliases = known_aliases.unwrap_or_default();
+            if (needs_end && inspected.as_ref().is_none_or(Container::is_running))
+                || (inspected.is_none() && lacks_aliases(listed, &known_aliases))
+            {
+                inspected = inspect(inventories, listed.id()).await?;
+            }
+            let read = |own: &Container| aliases_of(&own.settings(), listed.replica(), own.id());
+            aliases.insert(listed.id(), inspected.as_ref().map_or(known_aliases, read));
+            inspections.push(match is_needed && is_untried {
+                true => Some(listed.clone()),
+                false => inspected.filter(|_| is_needed),
             });
         }
 
@@ -238,6 +247,7 @@ impl LocalInventory {
                 is_crash_loop,
                 listed,
                 inspected: inspected.as_ref(),
+                aliases: aliases.remove(id).unwrap_or_default(),
                 health: name.parse().ok().and_then(|name| health.get(&name)),
                 is_marked_ready: inventories.site.cluster.plumbing().is_marked_ready(id),
                 is_drained: Arc::strong_count(&inventories.site.mutex(LocalLock::Withdrawal(id)))
@@ -343,6 +353,18 @@ impl LocalInventory {
             }
         }
     }
+}
+
+/// Whether a container must be inspected for its aliases, which no list shows.
+///
+/// An inspection waits for a start that is under way. The creation of a container in a project is announced before that.
+fn lacks_aliases(listed: &Container, known: &NetworkNames) -> bool {
+    let is_relevant = match listed.status() {
+        Status::Created => listed.is_placed() && listed.labels().has(labels::PROJECT),
+        _ => listed.is_placed() || listed.service().is_some(),
+    };
+    let networks = listed.networks().filter(|name| is_user_network(name));
+    is_relevant && !BTreeSet::from_iter(networks).into_iter().eq(known.keys())
 }
 
 /// Returns `None` for a container that has been removed meanwhile, or that its engine cannot describe.

@@ -21,6 +21,7 @@ mod node_files;
 mod observation;
 mod publisher;
 mod queue;
+mod reboot;
 mod records;
 #[cfg(test)]
 mod released_state;
@@ -175,6 +176,7 @@ impl Inventories {
             let containers = inventory.containers.values_mut();
             containers.for_each(|container| container.set_rank(duplicates::UNRANKED));
         }
+        let is_engine_starting = reboot::correct(&site, &mut inventory).await;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let now = now.as_millis().try_into().unwrap_or_default();
         let inventories = Arc::new(Self {
@@ -196,6 +198,9 @@ impl Inventories {
             stored,
             site: Arc::clone(&site),
         });
+        if is_engine_starting && let Err(error) = inventories.amend(|_| {}).await {
+            tracing::warn!(%error, "could not publish that the engine has not started yet");
+        }
         tracker::start(Arc::clone(&inventories), peers).await?;
         site.spawn(engine_health::run(Arc::clone(&inventories)));
         site.spawn(vanished::follow(Arc::clone(&inventories)));

@@ -5,16 +5,15 @@ use std::collections::BTreeSet;
 use arpanet_core::application::{Cause, ServingState};
 use arpanet_core::health::ContainerHealth;
 use arpanet_core::label;
-use arpanet_core::runtime::NetRequest;
 use serde_json::Value;
 use time::OffsetDateTime;
 
 use super::downtime::Downtime;
 use crate::docker::{Container, Labels, is_user_network, labels};
-use crate::model::OriginalRequest;
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, Data, Defect, Details, Generation, Order, Place,
 };
+use crate::model::{NetworkNames, OriginalRequest, networks_of_labels};
 
 /// The limits of a summary, so that it fits into a record.
 const MAX_LABEL_BYTES: usize = 600;
@@ -35,6 +34,7 @@ pub(super) struct Observation<'a> {
     pub(super) listed: &'a Container,
     /// `None` unless it [needs one](needs_inspection).
     pub(super) inspected: Option<&'a Container>,
+    pub(super) aliases: NetworkNames,
     pub(super) health: Option<&'a ContainerHealth>,
     /// Whether a deploy has found it ready. After a renaming, `health` is that of another container for a moment.
     pub(super) is_marked_ready: bool,
@@ -109,6 +109,7 @@ impl Observation<'_> {
                 finished: self.finished(),
                 has_exited: self.has_exited,
                 networks: networks.filter(|_| first.is_some()).collect(),
+                aliases: self.aliases.clone(),
                 data,
                 rank: created.saturating_mul(1000),
                 protection: self.previous.and_then(|old| old.protection().cloned()),
@@ -164,11 +165,18 @@ impl Observation<'_> {
     fn condition_in_list(&self) -> Condition {
         let fails_check = matches!(self.health, Some(ContainerHealth::Failing { .. }));
         let has_passed = self.is_marked_ready || self.health == Some(&ContainerHealth::Passing);
+        // After a reboot, the engine does not know that the checks of the label have yet to pass.
+        let awaits_checks = self.has_address
+            && (self.previous).is_some_and(|old| old.state() == ServingState::Starting)
+            && match self.health {
+                None => self.listed.labels().is_set(label::CHECK),
+                Some(health) => matches!(health, ContainerHealth::Starting { .. }),
+            };
         match Defect::of(self.listed, fails_check) {
             _ if !self.listed.is_running() => Condition::new(ServingState::Stopped),
             Some(defect) => defect.condition(),
             None if self.is_crash_loop => Defect::Restarting(0).condition(),
-            None if self.listed.has_health("starting") && !has_passed => {
+            None if (self.listed.has_health("starting") || awaits_checks) && !has_passed => {
                 Condition::new(ServingState::Starting)
             }
             None => Condition::new(ServingState::Running),
@@ -194,14 +202,6 @@ impl Observation<'_> {
         let has_ended = !inspected.is_running() && defect != Defect::NotStarted;
         has_ended && (is_by_command || inspected.exit_code() == Some(0))
     }
-}
-
-fn networks_of_labels(labels: Labels<'_>) -> impl Iterator<Item = String> {
-    let config = label::parse(&labels.select(&[label::NET, label::IP]), None);
-    config.nets.into_iter().filter_map(|request| match request {
-        NetRequest::Addr(addr) => Some(addr.net()?.to_string()),
-        other => Some(other.to_string()),
-    })
 }
 
 /// Selects the labels that Compose and the endpoint need. Others can be large or secret, and an image can add any number of them.

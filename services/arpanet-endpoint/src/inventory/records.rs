@@ -19,7 +19,7 @@ use crate::model::{
     VolumeSummary, stable_hash,
 };
 
-const INDEX_KEY: &str = "endpoint/index";
+pub(super) const INDEX_KEY: &str = "endpoint/index";
 const MAX_RECORD_BYTES: usize = 16 * 1024;
 const BUCKETS: u64 = 16;
 const EMPTY_LIST: &str = "[]";

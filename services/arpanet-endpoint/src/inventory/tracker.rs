@@ -176,7 +176,7 @@ impl Tracker {
             let info = inventory.as_ref().and_then(|known| known.info.as_ref());
             let engine = match info {
                 _ if address == site.local.node => Some(site.local.clone()),
-                Some(info) if is_up => {
+                Some(info) if self.discovered.is_confirmed(address) => {
                     let engine = earlier.engine(address).cloned();
                     let mut engine = engine.unwrap_or_else(|| self.connect(address));
                     (engine.name, engine.versions) = (name.as_str().into(), Some(info.api));

@@ -17,7 +17,7 @@ use crate::error::{Fault, Optional, Result};
 use crate::files::{self, paths};
 use crate::images::{ClusterImage, missing_image, require, resolve};
 use crate::inventory::{Found, Inventories};
-use crate::model::{AnyContainer, Dependencies};
+use crate::model::{AnyContainer, Dependencies, aliases_of};
 use crate::networks::LocalNetwork;
 use crate::transport::{Node, Nodes, Selection};
 use crate::volumes::{VolumeLocation, location};
@@ -40,6 +40,7 @@ impl LiveSurvey {
         let plan = creation::plan(&self.facts, &obstacles, creations, key)?;
         creations.push(Creation {
             placed: plan.placed.clone(),
+            aliases: aliases_of(&plan.settings, plan.replica(), ""),
             completed: None,
         });
         Ok(plan)

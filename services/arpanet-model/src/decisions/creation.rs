@@ -14,7 +14,7 @@ use super::publication::Publication;
 use super::rewrite::Rewrite;
 use super::survey::Survey;
 use super::ties::Ties;
-use super::{duplicates, local_projects, ownership, workloads};
+use super::{duplicates, local_projects, ownership, shared_names, workloads};
 use crate::docker::{ContainerKey, ContainerNameBuf, Settings, Volume, is_anonymous, labels};
 use crate::error::Result;
 use crate::model::{
@@ -146,6 +146,7 @@ pub fn plan(
         clauses.push(format!("runs on {node_name}, because it {causes}"));
     }
     clauses.extend(ports.warnings.into_iter().chain(succession.warning));
+    clauses.extend(shared_names::warn(survey, creations));
     clauses.extend(warn_about_ignored_settings(survey));
     clauses.extend(warn_about_address(request));
     clauses.extend(warn_about_mounts(survey, node));

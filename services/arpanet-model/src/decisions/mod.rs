@@ -32,6 +32,7 @@ pub mod recording;
 pub mod replicas;
 pub mod request;
 mod rewrite;
+mod shared_names;
 pub mod steps;
 pub mod survey;
 mod ties;

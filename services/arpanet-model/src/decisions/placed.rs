@@ -11,7 +11,7 @@ use arpanet_core::{NodeAddr, label};
 use super::request::ContainerRequest;
 use super::survey::Survey;
 use crate::docker::{ContainerId, ContainerKey, ContainerKeyBuf, Labels, labels};
-use crate::model::{AnyContainer, DataKind, Link, Nodes, Removals};
+use crate::model::{AnyContainer, DataKind, Link, NetworkNames, Nodes, Removals};
 
 /// Time until the inventories have a new container.
 const INVENTORY_DELAY: Duration = Duration::from_secs(1);
@@ -118,6 +118,8 @@ impl PlacedContainer {
 #[derive(Debug)]
 pub struct Creation {
     pub placed: PlacedContainer,
+    /// See [`aliases_of`](crate::model::aliases_of).
+    pub aliases: NetworkNames,
     /// `None` while it is under way.
     pub completed: Option<Instant>,
 }

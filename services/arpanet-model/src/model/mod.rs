@@ -13,6 +13,7 @@ pub mod image_labels;
 mod inventory;
 mod lost;
 mod member;
+mod names;
 mod node;
 pub mod policy;
 mod routing;
@@ -43,6 +44,7 @@ pub use self::inventory::{
 };
 pub use self::lost::{Found, LostContainer};
 pub use self::member::{Generation, Member, Order};
+pub use self::names::{NetworkNames, aliases_of, networks_of_labels};
 pub use self::node::{Link, LinkState, Node, Nodes};
 pub use self::routing::routing_version;
 pub use self::stamp::{OriginalRequest, Stamp, published_label};

@@ -8,7 +8,7 @@ use arpanet_core::application::{Cause, ServingState};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{AnyContainer, Condition, Data, DataKind, Place, ServiceId};
+use super::{AnyContainer, Condition, Data, DataKind, NetworkNames, Place, ServiceId};
 use crate::docker::{ContainerId, ContainerIdBuf, ContainerName, ContainerNameBuf, Labels, labels};
 
 /// A container of an [inventory](super::Inventory).
@@ -58,6 +58,9 @@ pub struct Details {
     /// Its cluster networks, if it has data.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub networks: BTreeSet<String>,
+    /// See [`aliases_of`](super::aliases_of). Empty until it has been inspected, and from a node of version 0.1.5.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub aliases: NetworkNames,
     /// Among duplicates, the container with the lowest rank is established.
     #[serde(rename = "since")]
     pub rank: i64,

@@ -182,7 +182,8 @@ impl EngineCluster {
         self.finish_start(host, node).await;
     }
 
-    async fn finish_start(&mut self, host: usize, node: Cluster) {
+    /// Starts the engine and the endpoint of a host whose node has just started.
+    pub async fn finish_start(&mut self, host: usize, node: Cluster) {
         self.hosts[host].engine.state().power_on();
         self.hosts[host].attach(&self.world, node);
         self.start_endpoint(host).await;

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use arpanet_core::discovery::{Health, Instance};
+use arpanet_core::discovery::{Health, Instance, NameForm};
 use arpanet_core::why::{self, StepOutcome, TraceStage, TraceStep};
 use arpanet_core::{AppNet, NodeAddr};
 use itertools::Itertools;
@@ -22,6 +22,11 @@ pub(super) struct TargetName<'a> {
     /// Instances of any health and network.
     pub(super) instances: Vec<Instance>,
     node: Option<NodeAddr>,
+    form: NameForm,
+    /// The sender's network from which DNS answers.
+    network: Option<AppNet>,
+    /// The addresses that have the name in the sender's other networks.
+    shadowed: Vec<Ipv4Addr>,
 }
 
 impl<'a> TargetName<'a> {
@@ -58,15 +63,52 @@ impl<'a> TargetName<'a> {
             short,
             instances,
             node: state.node_named(in_zone("node").unwrap_or(name)),
+            form: in_zone("service").map_or(NameForm::Bare, |_| NameForm::Service),
+            network: None,
+            shadowed: Vec::new(),
         }
+    }
+
+    /// Keeps only the instances in the first of the sender's networks that has the name, if there is one.
+    fn select_network(&mut self, sender: &Sender, dns: &ClusterDns) {
+        let mut networks = Vec::from_iter(self.networks_of(sender));
+        let plumbing = self.state.cluster.plumbing();
+        plumbing.sort_for_lookups(&mut networks, &sender.network_order);
+        // A name such as `web.shop` selects its network by itself.
+        let name = match self.form {
+            NameForm::Bare => self.text.trim_end_matches('.'),
+            _ => self.short,
+        };
+        let server = dns.server();
+        self.network = server.and_then(|it| it.network_of_name(name, self.form, &networks));
+        if self.network.is_some() {
+            let others = self.instances.extract_if(.., |one| one.net != self.network);
+            let others = others.filter(|one| one.net.is_some_and(|net| networks.contains(&net)));
+            self.shadowed = others.map(|one| one.ip).unique().collect();
+        }
+    }
+
+    /// Explains why the sender does not get the addresses in its other networks.
+    fn explain_order(&self) -> Option<TraceStep> {
+        let net = self.network.filter(|_| !self.shadowed.is_empty())?;
+        let mut networks = self.state.cluster.network_list().into_iter();
+        let network = networks.find(|network| network.net == net);
+        let finding = format!(
+            "{} is the sender's first network with the name {}, so DNS omits {} of its other networks",
+            network.map_or_else(|| net.to_string(), |network| network.name),
+            self.short,
+            self.shadowed.iter().join(", ")
+        );
+        Some(TraceStep::passes(TraceStage::Name, finding))
     }
 
     /// Returns the steps of the lookup, and the addresses that the sender gets.
     pub(super) async fn resolve(
-        &self,
+        &mut self,
         sender: &Sender,
         dns: &ClusterDns,
     ) -> (Vec<TraceStep>, Vec<Ipv4Addr>) {
+        self.select_network(sender, dns);
         let mut lookup = None;
         if let (Some(namespace), Some(root)) = (&sender.namespace, &sender.root) {
             lookup = stub_resolver::look_up(namespace, root, self.text).await;
@@ -92,7 +134,7 @@ impl<'a> TargetName<'a> {
     /// Resolves the name for a host, or for a container whose resolver is out of reach.
     async fn predict(&self, sender: &Sender, dns: &ClusterDns) -> Lookup {
         let is_in_network = self.networks_of(sender).next().is_some();
-        if is_in_network && !self.instances.is_empty() {
+        if self.network.is_some() || (is_in_network && !self.instances.is_empty()) {
             return Lookup::Dns(Vec::from_iter(self.trace(sender).1));
         }
         let mut ips = dns.resolve(self.text).await.unwrap_or_default();
@@ -111,14 +153,8 @@ impl<'a> TargetName<'a> {
         addresses.filter_map(|ip| self.state.network_of(*ip))
     }
 
-    /// Traces the name from one of the sender's networks. Prefers one with a passing instance, then one with any instance.
     fn trace(&self, sender: &Sender) -> (Vec<TraceStep>, Option<Ipv4Addr>) {
-        let instances_in = |net| self.instances.iter().filter(move |it| it.net == Some(net));
-        let networks = || self.networks_of(sender);
-        let network = networks()
-            .find(|net| instances_in(*net).any(|it| it.health == Health::Passing))
-            .or_else(|| networks().find(|net| instances_in(*net).next().is_some()))
-            .or_else(|| networks().next());
+        let network = self.network.or_else(|| self.networks_of(sender).next());
         why::trace_name(self.short, network, &self.instances)
     }
 
@@ -146,13 +182,15 @@ impl<'a> TargetName<'a> {
             finding = format!("{finding}; excluded: {excluded}");
         }
         let registered = instances.map(|one| one.ip).unique().join(", ");
-        vec![
+        let mut steps = Vec::from_iter(self.explain_order());
+        steps.extend([
             TraceStep::passes(
                 TraceStage::Name,
                 format!("{} is registered at {registered}", self.short),
             ),
             TraceStep::passes(TraceStage::Health, finding),
-        ]
+        ]);
+        steps
     }
 
     /// Explains a lookup without addresses. `cause` is the failure of the DNS servers, if any.
@@ -170,6 +208,11 @@ impl<'a> TargetName<'a> {
             ));
         } else if !self.instances.is_empty() {
             self.explain_drain(&mut steps);
+        } else if self.network.is_some() {
+            steps = stops(
+                format!("no container with the name {text} runs in that network"),
+                "start one, or remove the stopped ones; docker ps --all lists them",
+            );
         } else if let Some(node) = self.node {
             steps = stops(
                 format!("{missing}, which is node {node}"),
@@ -190,6 +233,7 @@ impl<'a> TargetName<'a> {
             step.finding
                 .extend(cause.map(|cause| format!(", and {cause}")));
         }
+        steps.splice(..0, self.explain_order());
         steps
     }
 

@@ -7,12 +7,15 @@ use arpanet_core::overlay::NetNamespace;
 use arpanet_core::runtime::{Container, ContainerState};
 use arpanet_core::{AppAddr, Cluster, Error, ErrorKind, NodeAddr, Result};
 use arpanet_netlink::Namespace;
+use tokio::time::timeout;
 
-use super::ClusterState;
+use super::{ClusterState, PROBE_TIMEOUT};
 
 pub(super) struct Sender {
     /// The addresses in the cluster, the preferred one first. Empty for a container in no arpanet network.
     pub(super) addresses: Vec<Ipv4Addr>,
+    /// See [`Container::network_order`].
+    pub(super) network_order: Vec<String>,
     /// `None` if this node cannot send in the sender's name.
     pub(super) namespace: Option<Namespace>,
     /// The root directory, if the sender is a container of this host.
@@ -59,8 +62,16 @@ impl Sender {
         let others = claims
             .iter()
             .filter(|(other, it)| **other != ip && holder == Some((it.node, &it.container)));
+        let addresses = Vec::from_iter([ip].into_iter().chain(others.map(|(ip, _)| *ip)));
+        let mut network_order = Vec::new();
+        if let Some((node, name)) = holder.filter(|_| addresses.len() > 1)
+            && let Ok(Ok(status)) = timeout(PROBE_TIMEOUT, cluster.on(node).container(name)).await
+        {
+            network_order = status.container.network_order;
+        }
         Ok(Self {
-            addresses: [ip].into_iter().chain(others.map(|(ip, _)| *ip)).collect(),
+            addresses,
+            network_order,
             namespace: is_host.then(Namespace::current).transpose()?,
             root: None,
         })
@@ -87,6 +98,7 @@ impl Sender {
         let process = path.and_then(Path::parent).and_then(Path::parent);
         Ok(Self {
             addresses,
+            network_order: container.network_order.clone(),
             namespace,
             root: process.map(|process| process.join("root")),
         })

@@ -252,6 +252,28 @@ fn keeps_the_records_of_a_restarted_node_while_it_republishes_them() {
 }
 
 #[test]
+fn the_records_of_a_node_that_restarted_while_down_stay_suspended_until_it_republishes_them() {
+    for (downtime, is_suspended) in [(secs(4), true), (ms(10), false)] {
+        let mut world = GossipWorld::with_joined(2, 3);
+        world.publish(2, "ended", "1");
+        world.publish(2, "web", "1");
+        world.wait_until_alive_with_record(secs(2), 2, "web", "1");
+        world.kill(2);
+        world.run(downtime);
+        world.restart(2);
+        world.wait_until_ready(secs(2), 2);
+        world.wait_until_all_alive(secs(1));
+        let suspensions =
+            |world: &GossipWorld, key| [1, 3].map(|at| world.record(at, 2, key).unwrap().suspended);
+        assert_eq!(suspensions(&world, "web"), [is_suspended; 2]);
+        world.publish(2, "web", "1");
+        world.run(ms(300));
+        assert_eq!(suspensions(&world, "web"), [false; 2]);
+        assert_eq!(suspensions(&world, "ended"), [is_suspended; 2]);
+    }
+}
+
+#[test]
 fn a_node_that_left_is_not_reported_down() {
     let mut world = GossipWorld::with_roster(9, 4, ms(1));
     world.publish(2, "web", "1");

@@ -42,6 +42,7 @@ mod prunes;
 mod relays;
 mod relocation;
 mod rollbacks;
+mod shared_networks;
 mod shop;
 mod structures;
 mod testcontainers;

@@ -7,6 +7,7 @@ use arpanet_core::deployment::ServiceSpec;
 use arpanet_core::runtime::{Check, ContainerSpec};
 use arpanet_testkit::engine::Ailment;
 use arpanet_testkit::simulation::ContainerFault;
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::cluster::{SimulatedCluster, wait};
@@ -51,8 +52,11 @@ async fn a_replica_runs_only_after_its_start_and_its_check() {
     for host in [1, 0] {
         expect_for_20_seconds(&cluster, host, ServingState::Lost).await;
         assert!(cluster.status(host).await.contains("shop/web"));
-        let running = cluster.docker(host).send("GET /containers/json").await;
-        assert_eq!(running.unwrap(), serde_json::json!([]));
+        let docker = cluster.docker(host);
+        let running = docker
+            .send_exactly("GET /containers/json", &Value::Null)
+            .await;
+        assert_eq!(running.unwrap(), json!([]));
     }
 
     let name = "shop-web-1".parse().unwrap();

@@ -64,18 +64,16 @@ pub(super) fn warn(survey: &Survey, creations: &[Creation]) -> Option<String> {
     let own = projects.remove(project)?;
     projects.remove("");
 
-    let concerns_container = |network: &str, name: &str| {
-        aliases.contains_key(network) || aliases.values().any(|names| names.contains(name))
-    };
+    let has_alias = |name: &str| aliases.values().any(|names| names.contains(name));
     for (other_project, other) in &projects {
         for (network, own_names) in &own.0 {
             let Some(other_names) = other.0.get(network) else {
                 continue;
             };
-            let mut names = own_names.union(other_names);
-            let Some(name) = names
-                .find(|name| own.has(name) && other.has(name) && concerns_container(network, name))
-            else {
+            let names = own_names.union(other_names).copied();
+            let names = names.filter(|name| own.has(name) && other.has(name));
+            let names = names.filter(|name| has_alias(name) || aliases.contains_key(*network));
+            let Some(name) = names.min_by_key(|name| !has_alias(name)) else {
                 continue;
             };
             let mut networks = own.networks_with(name);

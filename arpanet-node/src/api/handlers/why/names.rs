@@ -72,6 +72,11 @@ impl<'a> TargetName<'a> {
     /// Keeps only the instances in the first of the sender's networks that has the name, if there is one.
     fn select_network(&mut self, sender: &Sender, dns: &ClusterDns) {
         let mut networks = Vec::from_iter(self.networks_of(sender));
+        let is_in_networks = |one: &Instance| one.net.is_some_and(|net| networks.contains(&net));
+        // A tag can exclude all of them.
+        if !self.instances.iter().any(is_in_networks) {
+            return;
+        }
         let plumbing = self.state.cluster.plumbing();
         plumbing.sort_for_lookups(&mut networks, &sender.network_order);
         // A name such as `web.shop` selects its network by itself.

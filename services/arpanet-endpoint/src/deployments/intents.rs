@@ -17,50 +17,58 @@ impl Rollout {
         Ok(inventories.store_intent(&self.service, intent).await?)
     }
 
-    /// Fails if the revision could start on data of a later one without the client's knowledge. Returns a warning if the client knows that.
+    /// Fails if the revision could replace a later one without the client's knowledge. Returns a warning if the client knows that.
     pub(super) fn check_revision(&self) -> Result<Option<String>> {
         let (service, desired, nodes) = (&self.service, self.desired(), self.services.site.nodes());
-        let history = desired.history();
-        let position = history.iter().position(|own| own.id == self.revision.id);
-        let is_deploy = match self.scope {
-            Scope::Deploy {
-                confirm_data: true, ..
-            }
-            | Scope::Deploy { replicas: 0, .. } => return Ok(None),
-            scope => matches!(scope, Scope::Deploy { .. }),
-        };
-        // A node that has just returned can have an earlier state than the containers show.
-        let is_outdated = match position {
-            Some(0) => {
-                let containers = self.services.inventories.replicas_of(&nodes, service);
-                (containers.iter()).any(|known| history[0].is_superseded_on_data(known))
-            }
-            _ => !is_deploy,
-        };
-        if is_outdated {
-            let message = format!("{service} has got a later revision during this call");
-            return Err(Error::new(ErrorKind::Unavailable, message).with_hint("repeat the call"));
-        }
-        let ([current, ..], Some(position @ 1..)) = (history, position) else {
-            return Ok(None);
-        };
-        if !(current.has_data && self.revision.has_data) {
+        let (history, is_deploy) = (
+            desired.history(),
+            matches!(self.scope, Scope::Deploy { .. }),
+        );
+        if let Scope::Deploy {
+            replicas,
+            confirm_data,
+        } = self.scope
+            && (confirm_data || replicas == 0)
+        {
             return Ok(None);
         }
-        let (earlier, later) = (history[position].number, current.number);
+        // A node that has just returned can have an earlier state than the other nodes, and than the containers show.
+        let is_up_to_date = |current: &StoredRevision| {
+            let containers = self.services.inventories.replicas_of(&nodes, service);
+            !(containers.iter()).any(|known| current.is_superseded_on_data(known))
+        };
+        match history.iter().position(|own| own.id == self.revision.id) {
+            Some(0) if is_up_to_date(&history[0]) => Ok(None),
+            Some(position @ 1..) if is_deploy => self.check_return(&history[0], &history[position]),
+            None if is_deploy => Ok(None),
+            _ => {
+                let message = format!("{service} has got a later revision during this call");
+                Err(Error::new(ErrorKind::Unavailable, message).with_hint("repeat the call"))
+            }
+        }
+    }
+
+    /// Same as [`check_revision`](Self::check_revision), for a spec that equals an earlier revision.
+    fn check_return(
+        &self,
+        current: &StoredRevision,
+        earlier: &StoredRevision,
+    ) -> Result<Option<String>> {
+        if !(current.has_data && earlier.has_data) {
+            return Ok(None);
+        }
+        let (service, earlier, later) = (&self.service, earlier.number, current.number);
         let risk = format!(
             "the spec is revision {earlier} of {service}, and revision {later} might have converted the data"
         );
-        match current.is_interrupted {
-            true => Err(Error::new(
-                ErrorKind::Conflict,
-                format!("{risk} during an interrupted deploy"),
-            )
-            .with_hint(format!(
-                "apply revision {later} again; or back the data up, and confirm with confirm_data"
-            ))),
-            false => Ok(Some(risk)),
+        if !current.is_interrupted {
+            return Ok(Some(risk));
         }
+        let message = format!("{risk} during an interrupted deploy");
+        let hint = format!(
+            "apply the spec of revision {later}; or back the data up, and set confirm_data"
+        );
+        Err(Error::new(ErrorKind::Conflict, message).with_hint(hint))
     }
 
     /// Whether the history stays as it is. The rollout then cannot overwrite a deploy on the other side of a partition.

@@ -106,7 +106,8 @@ async fn find_forbidden(
     let is_allowed = |ip: &IpAddr| match *ip {
         // Unlike the service, a host has its own loopback interface, and reaches the containers of all networks.
         IpAddr::V4(ip) => {
-            !(ip.is_loopback() || ip.is_unspecified())
+            let is_local = ip.is_loopback() || ip.is_unspecified();
+            !is_local
                 && !networks.iter().any(|network| network.net.contains(ip))
                 && (ports.iter()).all(|port| filter.allows(SocketAddrV4::new(ip, *port)))
         }

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::spec::ValidSpec;
 use super::{
-    Events, check_releases, exists, images, missing, provisions, spawn_operation, stopped,
+    Events, check_releases, exists, images, intents, missing, provisions, spawn_operation, stopped,
 };
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{ContainerId, labels};
@@ -140,6 +140,11 @@ impl Command {
             credentials,
         } = self;
         let image = images::provide(&services, &valid, credentials.as_ref(), || ()).await?;
+        if !valid.spec.container.mounts.is_empty() {
+            let desired = services.inventories.desired(&valid.service());
+            let hint = "use the later version; or back the data up, and first return to the earlier one with confirm_data";
+            intents::check_earlier_on_data(&desired, None, &image.latest.id, hint)?;
+        }
         image_labels::distinguish_own(&mut creation.settings, image.latest.content.labels());
         if let Some(credentials) = &credentials {
             services

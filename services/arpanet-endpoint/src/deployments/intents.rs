@@ -7,9 +7,34 @@ use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 
 use super::rollout::{Rollout, Scope};
 use crate::docker::labels;
-use crate::model::{Capability, Intent, Member, Order, PendingRollout, StoredRevision};
+use crate::model::{
+    Capability, DesiredState, Intent, Member, Order, PendingRollout, StoredRevision,
+};
 use crate::services::creation::Created;
 use crate::services::revisions::custody;
+
+/// Fails with this hint if a spec means an earlier revision on data, and the current one is from an interrupted deploy.
+///
+/// After a deploy that has returned its result, the client knows the current revision, and gets only a warning.
+pub(super) fn check_earlier_on_data(
+    desired: &DesiredState,
+    id: Option<&str>,
+    image_id: &str,
+    hint: &'static str,
+) -> Result<Option<String>> {
+    let Some((current, earlier)) = desired.find_earlier_on_data(id, image_id) else {
+        return Ok(None);
+    };
+    let (service, earlier, later) = (desired.name(), earlier.number, current.number);
+    let risk = format!(
+        "the spec returns to revision {earlier} of {service}, and revision {later} might have converted the data"
+    );
+    if !current.is_interrupted {
+        return Ok(Some(risk));
+    }
+    let message = format!("{risk} during an interrupted deploy");
+    Err(Error::new(ErrorKind::Conflict, message).with_hint(hint))
+}
 
 impl Rollout {
     async fn store(&self, intent: Intent<'_>) -> Result<()> {
@@ -20,10 +45,7 @@ impl Rollout {
     /// Fails if the revision could replace a later one without the client's knowledge. Returns a warning if the client knows that.
     pub(super) fn check_revision(&self) -> Result<Option<String>> {
         let (service, desired, nodes) = (&self.service, self.desired(), self.services.site.nodes());
-        let (history, is_deploy) = (
-            desired.history(),
-            matches!(self.scope, Scope::Deploy { .. }),
-        );
+        let is_deploy = matches!(self.scope, Scope::Deploy { .. });
         if let Scope::Deploy {
             replicas,
             confirm_data,
@@ -37,38 +59,24 @@ impl Rollout {
             let containers = self.services.inventories.replicas_of(&nodes, service);
             !(containers.iter()).any(|known| current.is_superseded_on_data(known))
         };
-        match history.iter().position(|own| own.id == self.revision.id) {
-            Some(0) if is_up_to_date(&history[0]) => Ok(None),
-            Some(position @ 1..) if is_deploy => self.check_return(&history[0], &history[position]),
-            None if is_deploy => Ok(None),
+        match desired.current().filter(|own| own.id == self.revision.id) {
+            Some(current) if is_up_to_date(current) => Ok(None),
+            None if is_deploy && !self.revision.has_data => Ok(None),
+            None if is_deploy => {
+                let hint =
+                    "back the data up, and set confirm_data; or apply the later version again";
+                check_earlier_on_data(
+                    &desired,
+                    Some(&self.revision.id),
+                    &self.revision.image_id,
+                    hint,
+                )
+            }
             _ => {
                 let message = format!("{service} has got a later revision during this call");
                 Err(Error::new(ErrorKind::Unavailable, message).with_hint("repeat the call"))
             }
         }
-    }
-
-    /// Same as [`check_revision`](Self::check_revision), for a spec that equals an earlier revision.
-    fn check_return(
-        &self,
-        current: &StoredRevision,
-        earlier: &StoredRevision,
-    ) -> Result<Option<String>> {
-        if !(current.has_data && earlier.has_data) {
-            return Ok(None);
-        }
-        let (service, earlier, later) = (&self.service, earlier.number, current.number);
-        let risk = format!(
-            "the spec is revision {earlier} of {service}, and revision {later} might have converted the data"
-        );
-        if !current.is_interrupted {
-            return Ok(Some(risk));
-        }
-        let message = format!("{risk} during an interrupted deploy");
-        let hint = format!(
-            "apply the spec of revision {later}; or back the data up, and set confirm_data"
-        );
-        Err(Error::new(ErrorKind::Conflict, message).with_hint(hint))
     }
 
     /// Whether the history stays as it is. The rollout then cannot overwrite a deploy on the other side of a partition.

@@ -33,7 +33,7 @@ pub(super) fn open(
         service,
         lines,
     };
-    if follower.containers().is_empty() {
+    if follower.containers().is_empty() && !inventories.desired(&follower.service).exists() {
         return Err(missing(&follower.service));
     }
     inventories.site.spawn(async move {

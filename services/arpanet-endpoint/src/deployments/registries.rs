@@ -32,8 +32,10 @@ pub(super) async fn check(site: &Site, valid: &ValidSpec) -> Result<()> {
     };
     let deny = |cause: &str| {
         let (project, domain) = (&valid.project, ServiceSpec::PROJECT_DOMAIN);
+        // The whole registry can have the images of other customers.
+        let item = repository(&image.image);
         let hint = format!(
-            "add {registry} to registries in the spec, or upload the image as {project}.{domain}/NAME"
+            "add {item} to registries in the spec, or upload the image as {project}.{domain}/NAME"
         );
         Err(refuse(valid, ErrorKind::PermissionDenied, cause).with_hint(hint))
     };

@@ -56,5 +56,9 @@ pub(crate) fn write(
 
 pub(crate) fn failed(action: &str, path: &Path, source: io::Error) -> Error {
     let message = format!("could not {action} {}", path.display());
-    Error::new(ErrorKind::Internal, message).with_source(source)
+    let kind = match source.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorKind::Exhausted,
+        _ => ErrorKind::Internal,
+    };
+    Error::new(kind, message).with_source(source)
 }

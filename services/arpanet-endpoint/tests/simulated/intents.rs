@@ -4,9 +4,13 @@ use std::fs;
 use std::path::PathBuf;
 
 use arpanet_core::application::ServingState;
-use arpanet_core::deployment::{ApplyRequest, ApplyStage, Deployment, RollbackRequest};
+use arpanet_core::deployment::{
+    ApplyRequest, ApplyStage, CommandRequest, Deployment, RollbackRequest,
+};
+use arpanet_core::runtime::LogOptions;
 use arpanet_core::{ErrorKind, Runtime};
 use arpanet_testkit::engine::{Container, MISSING_PROGRAM};
+use futures_util::StreamExt;
 use serde_json::json;
 
 use crate::client::{Service, assert_refused};
@@ -133,6 +137,54 @@ async fn an_earlier_spec_needs_a_confirmation_after_an_interrupted_deploy_on_dat
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_earlier_image_needs_the_confirmation_in_any_spec_and_runs_no_command_on_the_data() {
+    let (mut cluster, mut second) = (start().await, database("2").nodes("0.3"));
+    cluster.add_image("second", &json!({}));
+    second.container.image = Some("second".to_owned());
+    cluster.apply(0, &database("1").nodes("0.3")).await.unwrap();
+    let mut operation = cluster.api(0).apply(&second).await.unwrap();
+    while operation.next().await.unwrap().stage != ApplyStage::Stopping {}
+    cluster.power_off(2).await;
+    operation.finished().await.unwrap_err();
+    cluster.power_on(2).await;
+    wait(60).await;
+    let earlier = database("3").nodes("0.3");
+    let run = async || {
+        let command = CommandRequest::new(&earlier, ["exit 0"]);
+        cluster.api(1).run(&command).await?.finished().await
+    };
+    let errors = [
+        cluster.apply(1, &earlier).await.unwrap_err(),
+        run().await.unwrap_err(),
+    ];
+    assert_eq!(errors.map(|error| error.kind()), [ErrorKind::Conflict; 2]);
+    cluster.apply(1, &second).await.unwrap();
+    assert_eq!(run().await.unwrap(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deploy_of_compose_stays_in_the_history_after_a_later_scale_on_the_other_side() {
+    let composed = |version, replicas| {
+        [Service::stateless("web", replicas)
+            .restarting()
+            .label("version", version)]
+    };
+    let cluster = SimulatedCluster::start().await;
+    cluster.docker(0).up(&composed("1", 3)).await.unwrap();
+    wait(30).await;
+    cluster.cut(2).await;
+    for (host, services) in [(0, composed("2", 3)), (2, composed("1", 4))] {
+        cluster.docker(host).up(&services).await.unwrap();
+        wait(60).await;
+    }
+    let history = cluster.api(0).history("shop/web").await.unwrap();
+    assert_eq!(history.len(), 2);
+    cluster.heal().await;
+    wait(60).await;
+    assert_eq!(cluster.api(2).history("shop/web").await.unwrap(), history);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_history_has_the_version_that_compose_has_started_on_data_before_a_power_cut() {
     let composed = |version| {
         [Service::with_volume("db")
@@ -206,6 +258,14 @@ async fn a_stopped_service_outlasts_a_prune_with_its_image_its_secrets_and_its_h
         let stopped = api.get("shop/web").await.unwrap();
         let states = Vec::from_iter(stopped.replicas.iter().map(|own| own.state));
         assert_eq!(states, [ServingState::Stopped; 3]);
+        assert!(
+            stopped
+                .replicas
+                .iter()
+                .all(|own| own.node != cluster.hosts[0].address)
+        );
+        let lines = api.logs("shop/web", LogOptions::all()).await.unwrap();
+        assert_eq!(lines.count().await, 0);
         assert_ne!(stopped.version, Deployment::ABSENT);
         assert_eq!(cluster.status(2).await, "");
         assert_eq!(api.history("shop/web").await.unwrap().len(), 2);

@@ -56,9 +56,7 @@ fn service_of(container: Target<'_>) -> Option<ServiceId> {
 /// Fails for a stopped container with an earlier revision, if the current revision might have converted its data.
 fn check_not_earlier_on_data(desired: &DesiredState, container: Target<'_>) -> Result<()> {
     let (name, service, revision) = (container.name(), desired.name(), container.revision());
-    let position = desired.history().iter().position(|own| own.id == revision);
-    let has_data = desired.current().is_some_and(|current| current.has_data);
-    if container.is_running() || !has_data || position.is_none_or(|position| position == 0) {
+    if container.is_running() || desired.find_earlier_on_data(Some(&revision), "").is_none() {
         return Ok(());
     }
     let message =

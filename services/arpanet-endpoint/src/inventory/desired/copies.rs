@@ -6,13 +6,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::ErrorKind;
 use arpanet_core::discovery::MemberState;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::commands::Deferred;
 use crate::docker::labels;
-use crate::error::Result;
+use crate::error::{Error, Fault, Result};
 use crate::inventory::{Inventories, StoredState, publisher};
 use crate::model::{DesiredState, DesiredStates, Intent, Observation, ServiceId, merge_states};
 use crate::transport::{Node, peer_requests};
@@ -133,9 +134,11 @@ impl Inventories {
     /// Succeeds as soon as the disk has the effects. If their publication fails, the next one includes them.
     async fn store_here(&self, effects_on: impl FnOnce(&StoredState) -> Effects) -> Result<()> {
         let local = &mut *self.local.lock().await;
-        self.stored
-            .change(|own| effects_on(own).add_to(own))
-            .await?;
+        let stored = self.stored.change(|own| effects_on(own).add_to(own)).await;
+        stored.map_err(|error| match error.kind() {
+            ErrorKind::Exhausted => Error::from(error).with_fault(Fault::DiskFull),
+            _ => error.into(),
+        })?;
         if let Err(error) = publisher::publish(self, local).await {
             tracing::warn!(%error, "could not publish the effects of a command");
         }

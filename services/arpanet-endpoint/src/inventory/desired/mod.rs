@@ -36,7 +36,7 @@ fn stand_in_id(state: &DesiredState, number: u32) -> String {
 
 /// Describes a replica without a container as a stopped container, which a client can replace or remove.
 ///
-/// Its node is that of the last deploy, or else the `local` one.
+/// Its node is one that had a replica after the last deploy, or else the `local` one.
 pub(super) fn stand_in(state: &DesiredState, number: u32, local: NodeAddr) -> Option<Vanished> {
     let (revision, (project, service)) = (state.current(), state.name().split_once('/')?);
     let id = stand_in_id(state, number);
@@ -65,7 +65,7 @@ pub(super) fn stand_in(state: &DesiredState, number: u32, local: NodeAddr) -> Op
     };
     Some(Vanished {
         id,
-        node: revision.map_or(local, |own| own.node),
+        node: revision.map_or(local, |own| *own.image_nodes.first().unwrap_or(&own.node)),
         node_name: String::new(),
         is_given_up: false,
         container,

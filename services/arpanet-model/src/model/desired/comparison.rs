@@ -55,6 +55,24 @@ impl DesiredState {
         (1..=MAX_NUMBER).contains(&number) && self.run_state(number).is_none() && is_new
     }
 
+    /// Returns the current revision and an earlier one on the same data, if a spec with this revision id or image means the earlier one.
+    ///
+    /// The image counts, too, because a PaaS often changes a variable in each spec.
+    pub fn find_earlier_on_data(
+        &self,
+        id: Option<&str>,
+        image_id: &str,
+    ) -> Option<(&StoredRevision, &StoredRevision)> {
+        let (current, all_earlier) = self.history().split_first()?;
+        let is_meant = |earlier: &&StoredRevision| {
+            earlier.id != current.id
+                && (Some(&*earlier.id) == id
+                    || (earlier.image_id == image_id && image_id != current.image_id))
+        };
+        let earlier = all_earlier.iter().find(is_meant)?;
+        (current.has_data && earlier.has_data).then_some((current, earlier))
+    }
+
     /// Compares the service with all its containers. A replica that is being replaced has no difference.
     pub fn compare<'a>(&self, containers: &[&'a ContainerSummary]) -> Vec<Difference<'a>> {
         let numbers = containers.iter().map(|known| known.number());

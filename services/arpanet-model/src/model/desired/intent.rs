@@ -360,6 +360,14 @@ impl Draft {
         if let Some((revision, source)) = revision {
             let pattern = name_pattern(source.replica(), source.number());
             self.assign_manager(source.labels().is_applied(), &pattern);
+            if self
+                .state
+                .current()
+                .is_some_and(|own| own.id == revision.id)
+            {
+                // `compose scale` only gives the revision a later template, so it must not win against a deploy.
+                self.generation = self.state.versions.generation + 1;
+            }
             self.versions().name_pattern = pattern;
             self.push_revision(revision.clone());
         }

@@ -291,6 +291,7 @@ impl GossipEngine {
             .collect();
         for (holder, generation, public_key) in holders {
             let changes = self.store.set_generation(holder, generation, public_key);
+            self.forget_restarts_if_replaced(holder);
             self.report_changes(holder, changes);
             if holder != node {
                 self.report_member(holder);

@@ -54,6 +54,8 @@ pub(super) struct MemberStatus {
     has_missed_writes: bool,
     /// The member's records up to this version stay suspended, because it has restarted while it was down.
     outdated_version: u64,
+    /// Whether the member is down, and its address still belongs to the identity that went down.
+    can_restart: bool,
 }
 
 impl MemberStatus {
@@ -65,6 +67,7 @@ impl MemberStatus {
             notice_count: 0,
             has_missed_writes: false,
             outdated_version: 0,
+            can_restart: false,
         }
     }
 }
@@ -116,6 +119,15 @@ impl GossipEngine {
 
     fn outdated_version(&self, node: NodeAddr) -> u64 {
         (self.member_status.get(&node)).map_or(0, |status| status.outdated_version)
+    }
+
+    /// Forgets the restarts at an address whose records were dropped. The versions of a new identity begin again at the lowest one.
+    pub(super) fn forget_restarts_if_replaced(&mut self, node: NodeAddr) {
+        if self.store.newest_version(node) == 0
+            && let Some(status) = self.member_status.get_mut(&node)
+        {
+            (status.outdated_version, status.can_restart) = (0, false);
+        }
     }
 
     /// Whether a record is from before a restart during which its owner was down. It stays suspended until it is published again.
@@ -231,8 +243,7 @@ impl GossipEngine {
         status.outdated_version = self.outdated_version(node);
         let start_count = id.incarnation >> START_COUNT_SHIFT;
         if self.member_status.get(&node).is_some_and(|earlier| {
-            earlier.state == MemberState::Down
-                && earlier.incarnation >> START_COUNT_SHIFT < start_count
+            earlier.can_restart && earlier.incarnation >> START_COUNT_SHIFT < start_count
         }) {
             // The host might have rebooted. Records of the new start can have arrived already, and have higher versions.
             let before_start = start_count.saturating_mul(1 << 32);
@@ -290,6 +301,7 @@ impl GossipEngine {
             notice_count: 0,
             has_missed_writes: self.drop_from_broadcasts(node, now) || was_lagging,
             outdated_version: self.outdated_version(node),
+            can_restart: true,
         };
         self.member_status.insert(node, status);
         self.direct_probes.remove(&node);

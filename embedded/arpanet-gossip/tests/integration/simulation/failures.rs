@@ -274,6 +274,36 @@ fn the_records_of_a_node_that_restarted_while_down_stay_suspended_until_it_repub
 }
 
 #[test]
+fn the_records_of_a_new_node_at_the_address_of_a_restarted_one_are_not_suspended() {
+    let mut world = GossipWorld::with_joined(2, 3);
+    for is_replaced in [false, true] {
+        world.publish(2, "web", "1");
+        world.wait_until_alive_with_record(secs(2), 2, "web", "1");
+        world.kill(2);
+        world.run(secs(4));
+        if is_replaced {
+            let mut next = entry(2);
+            (next.public_key, next.generation) = (entry(40).public_key, 2);
+            world.hosts.get_mut(&2).unwrap().replacement = Some((next.clone(), 40));
+            let operation = world.call(1, |engine, now| engine.admit(now, next).unwrap());
+            world.wait_for_acks(1, operation);
+            world.run(secs(10));
+            let (keys, roster) = (world.engine(1).keys(), world.engine(1).roster().clone());
+            let host = world.hosts.get_mut(&2).unwrap();
+            (host.keys, host.state) = (Some(keys), Default::default());
+            world.start(2, roster);
+        } else {
+            world.restart(2);
+        }
+        world.wait_until_ready(secs(5), 2);
+        world.wait_until_all_alive(secs(5));
+    }
+    world.publish(2, "new", "1");
+    world.run(secs(1));
+    assert!(!world.record(3, 2, "new").unwrap().suspended);
+}
+
+#[test]
 fn a_node_that_left_is_not_reported_down() {
     let mut world = GossipWorld::with_roster(9, 4, ms(1));
     world.publish(2, "web", "1");

@@ -84,6 +84,8 @@ pub struct GossipHost {
     pub roster: Roster,
     /// The keys that the node stored last.
     pub keys: Option<ClusterKeys>,
+    /// The roster entry and the index of the signing key, if the node has replaced an earlier one at its address.
+    pub replacement: Option<(RosterEntry, u16)>,
     start_count: u32,
     next_wake: Option<Duration>,
     /// The process does not run until this time.
@@ -263,14 +265,15 @@ impl GossipWorld {
         host.alive_count = 0;
         host.records.clear();
         host.roster = roster.clone();
-        let mut membership = membership(entry(index), roster);
+        let (own_entry, key_index) = host.replacement.clone().unwrap_or((entry(index), index));
+        let mut membership = membership(own_entry, roster);
         if let Some(keys) = host.keys.clone() {
             (membership.key, membership.password_verifier) = (keys.key, keys.password_verifier);
         }
         let mut engine = GossipEngine::new(
             self.config.clone(),
             &membership,
-            &signing_key(index),
+            &signing_key(key_index),
             &host.state,
             clock_offset + self.now,
             seed,

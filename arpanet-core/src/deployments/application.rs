@@ -50,6 +50,9 @@ pub struct Applications {
     /// The projects of Compose that run on a node's own engine, and in no network of the cluster.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub local_projects: BTreeMap<NodeAddr, BTreeSet<String>>,
+    /// The projects that were not deployed since their last rollback, each with the services that rollbacks have changed.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub rolled_back: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// Containers of a project that have the same label `arpanet.group`, and share a node. The loss of that node takes them all.
@@ -129,6 +132,9 @@ pub struct ApplicationService {
     /// A revision that one side of a partition has deployed, and that has lost against a later change of the other side.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overruled: Option<Revision>,
+    /// The hosts from which its replicas copy their configuration files, if there are several. The replicas can then have different files.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub file_sources: BTreeSet<NodeAddr>,
 }
 
 /// The replacement of a service's containers by successors.
@@ -219,6 +225,7 @@ impl ApplicationService {
             is_applied: false,
             history: Vec::new(),
             overruled: None,
+            file_sources: BTreeSet::new(),
         }
     }
 
@@ -308,7 +315,7 @@ pub enum Cause {
     /// It waits for its first start, and the command that has created it has ended.
     #[display("has not been started")]
     Interrupted,
-    /// It belongs to a service of `apply`, and has another revision than the desired one.
+    /// It has another revision than the current one of its service.
     #[display("has another revision than the desired one")]
     Outdated,
     /// A cause of a later version.

@@ -4,5 +4,6 @@ pub mod application;
 pub mod cluster_api;
 pub mod constraint;
 pub mod deployment;
+pub(crate) mod release;
 pub mod relocation;
 pub(crate) mod revision;

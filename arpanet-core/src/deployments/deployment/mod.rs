@@ -35,7 +35,10 @@ pub use self::results::{
     Replica, ReplicaUsage, ServiceRemoval, VolumeStatus,
 };
 pub use self::spec::{FileSpec, ServiceSpec};
-pub use crate::deployments::revision::{PastVersion, Revision, RollbackRequest};
+pub use crate::deployments::release::{
+    ProjectRollback, Release, ReleasedService, RollbackAction, RollbackStep, ServiceChange,
+};
+pub use crate::deployments::revision::{Changes, PastVersion, Revision, RollbackRequest};
 use crate::runtime::{Exec, LogOptions};
 use crate::{Error, ErrorKind, Result};
 
@@ -81,6 +84,8 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
 
     /// Gives a service this number of replicas, from 1 to 200, with its current revision. Stopped replicas start.
     ///
+    /// The service can belong to Compose. Its next `compose up` then restores the number of the compose file.
+    ///
     /// Turns, cancellation and a second call are as for [`apply_with`](Self::apply_with).
     ///
     /// # Errors
@@ -104,7 +109,7 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// Starts the stopped replicas of a service, and waits until they are ready. This equals [`scale`](Self::scale) with their present number.
     ///
     /// # Errors
-    /// Those of [`scale`](Self::scale).
+    /// Those of [`scale`](Self::scale), and [`Conflict`](crate::ErrorKind::Conflict) if the service belongs to Compose.
     async fn start(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
         let _ = name;
         Err(not_implemented("start"))
@@ -183,6 +188,8 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// The revision becomes the current one, so a second call without [`to`](field@RollbackRequest::to) undoes the first. Turns, cancellation
     /// and the errors of the operation are those of [`apply_with`](Self::apply_with).
     ///
+    /// A [job](Revision::is_job) is skipped, and the result has only a warning.
+    ///
     /// The service keeps its present [`untrusted`](field@ServiceSpec::untrusted), [`egress`](field@ServiceSpec::egress) and [`registries`](ServiceSpec::registries).
     ///
     /// # Errors
@@ -197,6 +204,33 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     ) -> Result<Operation<ApplyEvent, Applied>> {
         let _ = (name, request);
         Err(not_implemented("rollback"))
+    }
+
+    /// Returns the last three releases of a project. The latest one is first.
+    ///
+    /// # Errors
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if the project does not exist, or has no release yet
+    /// - [`Incompatible`](crate::ErrorKind::Incompatible) if a node with Docker has version 0.1.5 or older
+    async fn releases(&self, project: &str) -> Result<Vec<Release>> {
+        let _ = project;
+        Err(not_implemented("releases"))
+    }
+
+    /// Returns all services of a project to an earlier release, each after its dependencies. Migrations are not undone.
+    ///
+    /// The rollback adds a release, so a second call without [`to`](field@RollbackRequest::to) undoes the first. If a failed deploy has
+    /// changed a service since the latest release, the default is that release. The call continues if the caller drops the operation.
+    ///
+    /// # Errors
+    /// Those of [`releases`](Self::releases), and [`NotFound`](crate::ErrorKind::NotFound) if the history lacks the release.
+    /// The operation has the errors of [`rollback`](Self::rollback). After one of them, the services return to the revisions that they had.
+    async fn rollback_project(
+        &self,
+        project: &str,
+        request: &RollbackRequest,
+    ) -> Result<Operation<ApplyEvent, ProjectRollback>> {
+        let _ = (project, request);
+        Err(not_implemented("rollback_project"))
     }
 
     /// Returns the end of the log of each replica of a past version, within the [limits](PastVersion::MAX_LOG_LINES).

@@ -32,6 +32,12 @@ pub struct ApplyRequest {
     /// Whether an earlier revision may start on data that an interrupted deploy of a later one might have converted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub confirm_data: bool,
+    /// The name of the [release](super::Release), such as a commit. Consecutive calls with one name form one release of their project.
+    ///
+    /// Without a name, each call that changes a revision adds a release. A name has 1 to 100 bytes, and no control characters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[setters(into)]
+    pub release: Option<String>,
 }
 
 impl ApplyRequest {
@@ -43,6 +49,7 @@ impl ApplyRequest {
             expected_version: None,
             dry_run: false,
             confirm_data: false,
+            release: None,
             credentials: None,
         }
     }

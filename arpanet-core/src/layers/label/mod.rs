@@ -82,6 +82,10 @@ pub const DISPOSABLE: &str = "arpanet.disposable";
 pub const UPDATE: &str = "arpanet.update";
 /// The time in which a container that starts first must become ready.
 pub const UPDATE_TIMEOUT: &str = "arpanet.update.timeout";
+/// The time for which a deploy watches a new container. A crash within that time fails the deploy.
+pub const UPDATE_MONITOR: &str = "arpanet.update.monitor";
+/// Whether containers of different versions may use the container's volumes at the same time, as for uploads: `true` or `false`.
+pub const SHAREABLE: &str = "arpanet.shareable";
 /// Whether the container starts on another node when its host is down: `true` or `false`.
 pub const FAILOVER: &str = "arpanet.failover";
 /// The containers of a project with the same value run on different nodes, and are replaced one at a time.
@@ -101,7 +105,7 @@ pub const KEEPER: &str = "arpanet2.keeper";
 /// The start of the name of each [keeper](KEEPER). An image can give a container the label, but not the name.
 pub const KEEPER_PREFIX: &str = "arpanet2-keeper-";
 /// The labels by which users configure the cluster endpoint.
-const FOR_ENDPOINT: [&str; 10] = [
+const FOR_ENDPOINT: [&str; 12] = [
     MODE,
     GROUP,
     UNHEALTHY,
@@ -111,12 +115,16 @@ const FOR_ENDPOINT: [&str; 10] = [
     DISPOSABLE,
     UPDATE,
     UPDATE_TIMEOUT,
+    UPDATE_MONITOR,
+    SHAREABLE,
     FAILOVER,
 ];
 /// The reason for the container's node. The cluster endpoint writes this label, and others whose names start with it.
 pub const PLACEMENT: &str = "arpanet.placement";
 /// The [ports of a container on its home node](HomePorts).
 pub const PUBLISHED: &str = "arpanet.placement.published";
+/// The service of the same project whose ports a container shares, because it replaces that service. The cluster endpoint writes this label.
+pub const PORTS_OF: &str = "arpanet.placement.ports-of";
 /// The item of [`INGRESS`] that stands for the container's published ports.
 pub const ALL_PUBLISHED_PORTS: &str = "ports";
 /// Environment variable with Weave's network settings. It has no effect on a container with the label [`REVISION`].
@@ -157,7 +165,7 @@ pub fn is_parsed(name: &str) -> bool {
 pub fn is_for_endpoint(name: &str) -> bool {
     FOR_ENDPOINT.contains(&name)
         || name == REVISION
-        || (name.starts_with(PLACEMENT) && ![PUBLISHED, FORMER_ADDRESSES].contains(&name))
+        || (name.starts_with(PLACEMENT) && ![PUBLISHED, FORMER_ADDRESSES, PORTS_OF].contains(&name))
 }
 
 /// Whether a label configures the cluster logic, or seems to be meant for that. A runtime drops it if it [is inherited](is_inherited).

@@ -6,11 +6,12 @@ use super::{CHECK, FOR_ENDPOINT, is_for_endpoint, is_parsed, parsed_labels, shor
 
 pub(super) const PREFIX: &str = "arpanet.";
 /// Labels that arpanet2 itself puts on containers, without [`PREFIX`].
-const INTERNAL: [&str; 9] = [
+const INTERNAL: [&str; 10] = [
     "addresses",
     "logical-time",
     "original-name",
     "placement.addresses",
+    "placement.ports-of",
     "placement.published",
     "ready",
     "sidecar",

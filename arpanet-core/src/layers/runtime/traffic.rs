@@ -1,5 +1,7 @@
 //! Whether a container gets traffic, at which former addresses, and with which others it shares its public ports.
 
+use std::collections::BTreeMap;
+
 use super::{Container, ContainerSpec};
 use crate::conventions::{parse_addresses, port_owner};
 use crate::{AppAddr, ContainerName, label};
@@ -35,7 +37,13 @@ impl ContainerSpec {
 
     /// Returns the [unit](crate::ingress::ServiceKey::unit) of a container.
     pub(crate) fn port_unit(&self) -> Option<String> {
-        let name = port_owner("", None, &self.labels);
+        let mut name = port_owner("", None, &self.labels);
+        // A renamed service shares the ports of its earlier name.
+        if let Some(earlier) = self.labels.get(label::PORTS_OF).filter(|it| !it.is_empty())
+            && let Some((project, _)) = name.split_once('/')
+        {
+            name = port_owner(&format!("{project}/{earlier}"), None, &BTreeMap::new());
+        }
         (self.labels.contains_key(label::PLACEMENT) && !name.is_empty()).then_some(name)
     }
 }

@@ -7,6 +7,7 @@
 mod apply;
 mod command;
 mod confinement;
+mod creator;
 mod hints;
 mod history;
 mod images;

@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::rollout::{Rollout, Scope};
 use super::spec::ValidSpec;
-use super::{Events, apply, confinement, history, require_desired_states, spawn_operation};
+use super::{
+    Events, apply, confinement, creator, history, require_desired_states, spawn_operation,
+};
 use crate::model::{AnyContainer, Caller, CallerKind, DesiredState, ServiceId, StoredRevision};
 use crate::services::Services;
 use crate::services::revisions::{custody, images, recorder};
@@ -57,17 +59,7 @@ pub(super) async fn begin(
         }
         Target::Current(replicas) => (desired.history()[0].clone(), *replicas),
     };
-    if let Some(creator) = revision.creator.filter(|node| *node != site.local.node) {
-        let nodes = site.nodes();
-        let Some(engine) = nodes.engine(creator).cloned() else {
-            let (name, number) = (nodes.name(creator), revision.number);
-            let message = format!(
-                "revision {number} of {service} mounts files of {name}, which is unreachable"
-            );
-            let hint =
-                format!("start {name}, or deploy that version from a host that has the files");
-            return Err(Error::new(ErrorKind::Unavailable, message).with_hint(hint));
-        };
+    if let Some(engine) = creator::find(&services, &service, &revision)? {
         let call = RollBack::with(service.to_string(), &target);
         return Ok(spawn_operation(&site, |_| async move {
             engine.ask(call).await?.map_err(from_failure)

@@ -1,0 +1,157 @@
+//! The versions of a whole project, and the way back to one of them.
+
+use std::ops::Not;
+
+use derive_more::Constructor;
+use serde::{Deserialize, Serialize};
+
+use super::revision::Revision;
+use crate::NodeAddr;
+
+/// The revisions that a project has run after a successful `compose up`, `apply` or rollback.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Release {
+    /// Counts the releases of the project, from 1. A rollback adds a release, too.
+    pub number: u64,
+    /// The name that the calls of `apply` have given it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// The time of its last deploy, in seconds since 1970.
+    pub deployed_at: u64,
+    /// The node whose client has deployed it.
+    pub node: NodeAddr,
+    /// Whether a rollback of the project or of one service has added it.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub is_rollback: bool,
+    /// The number of the earlier release, if a rollback of the project has added this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback_to: Option<u64>,
+    /// Its services, and those that it has removed, sorted by name.
+    pub services: Vec<ReleasedService>,
+}
+
+impl Release {
+    /// The number of releases that the cluster keeps for each project, including the current one.
+    pub const MAX_KEPT: usize = 3;
+    /// The limit of a [name](Self::name), in bytes.
+    pub const MAX_NAME_BYTES: usize = 100;
+
+    /// Creates a release without a name, which is no rollback.
+    #[must_use]
+    pub const fn new(
+        number: u64,
+        deployed_at: u64,
+        node: NodeAddr,
+        services: Vec<ReleasedService>,
+    ) -> Self {
+        Self {
+            number,
+            name: None,
+            deployed_at,
+            node,
+            is_rollback: false,
+            rollback_to: None,
+            services,
+        }
+    }
+}
+
+/// A service in a [`Release`].
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ReleasedService {
+    /// `PROJECT/SERVICE`.
+    pub name: String,
+    /// How it differs from the release before.
+    pub change: ServiceChange,
+    /// Its revision. A removed service has its last one.
+    pub revision: Revision,
+}
+
+/// How a service differs from the release before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum ServiceChange {
+    /// It has the same revision.
+    Unchanged,
+    /// The release before lacks it.
+    Added,
+    /// It has another revision.
+    Changed,
+    /// Only the release before has it.
+    Removed,
+    /// A change of a later version.
+    #[serde(other)]
+    Unknown,
+}
+
+/// The plan or the result of the rollback of a project.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ProjectRollback {
+    /// The number of the release to which the project returns.
+    pub to: u64,
+    /// One step for each service that differs from that release, in the order of their execution.
+    pub steps: Vec<RollbackStep>,
+    /// The number of the release that the rollback has added. `None` for a dry run, and if the latest release has these revisions.
+    pub release: Option<u64>,
+    /// Sentences about effects that the caller may not expect.
+    pub warnings: Vec<String>,
+}
+
+/// The part of a [`ProjectRollback`] that concerns one service.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct RollbackStep {
+    /// `PROJECT/SERVICE`.
+    pub service: String,
+    /// The effect on the service.
+    pub action: RollbackAction,
+    /// The revision of the service in the release. `None` if the release lacks the service.
+    pub revision: Option<Revision>,
+}
+
+/// The effect of a [`RollbackStep`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum RollbackAction {
+    /// The service gets the revision of the release, or only its image.
+    Replace,
+    /// The service was removed or renamed, and is created again.
+    Restore,
+    /// The release lacks the service, so it is removed.
+    Remove,
+    /// The service is neither replaced nor restored, because it has data, and the request lacks `confirm_data`.
+    NeedsConfirmation,
+    /// The release lacks the service, but it stays, because it has data.
+    Keep,
+    /// The release lacks the service, and a restored one uses its data. It is stopped, and keeps its containers.
+    Stop,
+    /// The service is a job, which never runs again.
+    SkipJob,
+    /// The request has `image_only`, and only one of the two releases has the service. So it is neither restored nor removed.
+    SkipImageOnly,
+    /// An action of a later version.
+    #[serde(other)]
+    Unknown,
+}
+
+impl RollbackAction {
+    /// Whether it changes containers.
+    #[must_use]
+    pub const fn is_change(self) -> bool {
+        matches!(
+            self,
+            Self::Replace | Self::Restore | Self::Remove | Self::Stop
+        )
+    }
+}

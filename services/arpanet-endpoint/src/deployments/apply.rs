@@ -14,7 +14,7 @@ use super::{
     Events, check_not_composed, check_releases, images, protection, provisions, spawn_operation,
     state,
 };
-use crate::model::{Caller, CallerKind, NUMBER_MARK, StoredRevision, data_of, revision_of};
+use crate::model::{Caller, CallerKind, NUMBER_MARK, StoredRevision, data_of, policy, revision_of};
 use crate::services::Services;
 use crate::services::replacement::listing;
 use crate::transport::{ClusterLock, Lease, Site, store};
@@ -109,6 +109,7 @@ async fn run(
         deployed_at: 0,
         node: local,
         has_data: !data_of(&mounts, template.settings.labels()).is_empty(),
+        is_shareable: policy::is_shareable(template.settings.labels()) == Ok(true),
         creator: template.needs_entry_node().then_some(local),
         image_nodes: Vec::new(),
         is_interrupted: false,

@@ -15,7 +15,7 @@ pub fn override_inherited(settings: &mut Settings, image: Option<Labels<'_>>) {
     let serves_own_host = Workload::of(settings.labels()).serves_own_host();
     for &name in labels::READ {
         let default = match name {
-            label::DISPOSABLE => "false",
+            label::DISPOSABLE | label::SHAREABLE => "false",
             label::MODE => DEFAULT_MODE,
             label::SOCKET if serves_own_host => policy::ENGINE_SOCKET,
             label::SOCKET => policy::CLUSTER_SOCKET,

@@ -84,6 +84,11 @@ pub fn is_disposable(labels: Labels<'_>) -> Result<bool> {
     Ok(flag(labels, label::DISPOSABLE)? == Some(true))
 }
 
+/// Reads `arpanet.shareable`.
+pub fn is_shareable(labels: Labels<'_>) -> Result<bool> {
+    Ok(flag(labels, label::SHAREABLE)? == Some(true))
+}
+
 /// Reads `arpanet.failover`.
 pub fn fails_over(labels: Labels<'_>) -> Result<Option<bool>> {
     flag(labels, label::FAILOVER)
@@ -139,6 +144,7 @@ pub fn validate(labels: Labels<'_>) -> Result<()> {
     Workload::parse_mode(labels)?;
     socket_access(labels)?;
     is_disposable(labels)?;
+    is_shareable(labels)?;
     update_timeout(labels)?;
     restart_delay(labels)?;
     validate_group(labels)?;

@@ -8,7 +8,7 @@ use arpanet_core::application::{Cause, ServingState};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{AnyContainer, Condition, Data, DataKind, NetworkNames, Place, ServiceId};
+use super::{AnyContainer, Condition, Data, DataKind, NetworkNames, Place, ServiceId, policy};
 use crate::docker::{ContainerId, ContainerIdBuf, ContainerName, ContainerNameBuf, Labels, labels};
 
 /// A container of an [inventory](super::Inventory).
@@ -173,6 +173,11 @@ impl ContainerSummary {
     pub fn data_of_kind(&self, kind: DataKind) -> impl Iterator<Item = &str> {
         let data = self.all_data().iter().filter(move |data| data.kind == kind);
         data.map(|data| data.name.as_str())
+    }
+
+    /// Whether it has data that is not declared safe for other revisions.
+    pub fn has_exclusive_data(&self) -> bool {
+        self.data.is_some() && policy::is_shareable(self.labels()) != Ok(true)
     }
 
     pub fn has_data(&self, kind: DataKind, name: &str) -> bool {

@@ -17,7 +17,7 @@ use crate::files::copies::CopiedFiles;
 use crate::images::tags::normalize;
 use crate::model::{
     AnyContainer, Caller, ContainerSummary, DesiredState, Intent, Observation, Place, RunState,
-    ServiceId, StoredRevision, by_service,
+    ServiceId, StoredRevision, by_service, policy,
 };
 use crate::services::Services;
 use crate::services::reconciler::{Duty, Wake};
@@ -115,6 +115,7 @@ async fn capture(
         deployed_at: source.created.try_into().unwrap_or_default(),
         node: Caller::of(source.labels()).map_or(local, |caller| caller.node),
         has_data: source.data.is_some(),
+        is_shareable: policy::is_shareable(source.labels()) == Ok(true),
         creator: template
             .needs_entry_node()
             .then(|| copies.map_or(local, |files| files.source)),

@@ -25,6 +25,9 @@ pub struct StoredRevision {
     /// The entry node of its deploy.
     pub node: NodeAddr,
     pub has_data: bool,
+    /// Whether it has the label `arpanet.shareable=true`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_shareable: bool,
     /// The node that must create its containers, because they use files of that host.
     #[serde(default, skip_serializing_if = "is_default")]
     pub creator: Option<NodeAddr>,
@@ -37,6 +40,11 @@ pub struct StoredRevision {
 }
 
 impl StoredRevision {
+    /// Whether it has data that is not declared safe for other revisions.
+    pub const fn has_exclusive_data(&self) -> bool {
+        self.has_data && !self.is_shareable
+    }
+
     pub fn describe(&self) -> Revision {
         let (image, image_id) = (self.image.clone(), self.image_id.clone());
         Revision::new(

@@ -17,6 +17,7 @@ fn revision(id: &str) -> StoredRevision {
         deployed_at: 1 << 32,
         node: "255.254".parse().unwrap(),
         has_data: false,
+        is_shareable: false,
         creator: None,
         image_nodes: Vec::new(),
         is_interrupted: false,

@@ -3,19 +3,19 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use arpanet_core::NodeAddr;
 use arpanet_core::conventions::{Suffix, port_owner};
 use arpanet_core::ingress::IngressInstance;
 use arpanet_core::ingress::{HomePorts, IngressStatus, PublicPort, accepting_addresses};
 use arpanet_core::runtime::PublishedPort;
+use arpanet_core::{NodeAddr, label};
 use tokio::time::{Instant, sleep};
 
 use super::homes;
 use super::start::Inspected;
 use crate::decisions::creation::Plan;
-use crate::docker::{Binding, Container, ContainerIdBuf, Settings, Status};
+use crate::docker::{Binding, Container, ContainerIdBuf, Settings, Status, labels};
 use crate::error::{Error, Fault, Optional, Result};
-use crate::model::{AnyContainer, Place, ServiceId};
+use crate::model::{AnyContainer, ContainerSummary, Place, ServiceId};
 use crate::transport::{Change, ClusterLock, LocalLock, Parameters, Site, Verb, peer_requests};
 
 /// Time in which a port becomes free after its container has stopped on another node.
@@ -37,6 +37,8 @@ struct Ports {
     owner: String,
     /// Its service in Compose or the service API, whose versions share their ports.
     unit: ServiceId,
+    /// The value of [`label::PORTS_OF`].
+    ports_of: String,
     ingress: BTreeSet<PublicPort>,
     published: Option<HomePorts>,
     /// The fixed ports that its engine binds.
@@ -56,6 +58,7 @@ impl Ports {
             name: name.to_owned(),
             owner: port_owner(name, service.as_deref(), &labels.to_map()),
             unit: ServiceId::of(name, labels),
+            ports_of: labels.get(label::PORTS_OF).to_owned(),
             ingress: config.ingress.iter().map(|port| port.public()).collect(),
             published: config.published,
             bound: bindings.iter().filter_map(Binding::public).collect(),
@@ -74,13 +77,18 @@ impl Ports {
         &(&self.at_home() | &self.ingress) | &self.bound
     }
 
-    /// Whether a port belongs to its service. An earlier version can have the port under another name.
+    /// Whether a port belongs to its service. An earlier version can have the port under another name, and so can a service that it replaces.
     fn owns(&self, site: &Site, entry: &IngressStatus) -> bool {
         let nodes = site.nodes();
+        let is_replaced = |known: &ContainerSummary| {
+            self.unit.project() == Some(known.labels().get(labels::PROJECT))
+                && known.labels().port_service() == self.ports_of
+                && known.managed_service().is_some()
+        };
         let is_version = |instance: &IngressInstance| {
             nodes.containers_on(instance.node).any(|known| {
                 known.replica() == Suffix::split(instance.container.as_str()).0
-                    && known.is_in_unit(&self.unit)
+                    && (known.is_in_unit(&self.unit) || is_replaced(known))
                     && known.is_placed()
             })
         };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use arpanet_core::label;
 use serde::{Deserialize, Serialize};
 
 use super::builder::{Blueprint, Purpose};
@@ -158,6 +159,7 @@ impl Successor<'_> {
             former_addresses: recipe.addresses.clone(),
             original: OriginalRequest::of(labels),
             published,
+            ports_of: labels.get(label::PORTS_OF).to_owned(),
             ..Stamp::default()
         }
     }

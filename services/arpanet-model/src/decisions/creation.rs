@@ -130,6 +130,7 @@ pub fn plan(
         former_addresses: survey.former_addresses.clone(),
         published: ports.published,
         bound: ports.bound,
+        ports_of: publication.ports_of().to_owned(),
         ..Stamp::default()
     });
     let mut placed = PlacedContainer::new(node, key, request.shown_name(), settings.labels());

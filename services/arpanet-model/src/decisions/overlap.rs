@@ -105,7 +105,8 @@ impl Succession {
         }
         let prefers_overlap =
             requested_order(labels).unwrap_or(replicas > 1 || serves_clients(survey));
-        let port_conflict = port_conflict(survey);
+        let replaced = ports.replaced.filter(|old| old.is_running);
+        let port_conflict = port_conflict(survey).or_else(|| unshared_ports(replaced?));
         if survey.request.is_from_api() {
             let starts_first = may_overlap && prefers_overlap && port_conflict.is_none();
             return Ok(Self::of_apply(survey, &members, starts_first));
@@ -299,13 +300,19 @@ fn port_conflict(survey: &Survey) -> Option<String> {
 
 /// Returns why a running container cannot stay beside one of a later version.
 fn obstacle_of_earlier(earlier: &ContainerSummary) -> Option<String> {
-    let (name, labels) = (&earlier.name, earlier.labels());
+    let name = &earlier.name;
     match &earlier.data {
         Some(data) => Some(format!("{name} uses {data}")),
         None if earlier.workload().serves_own_host() => {
             Some(format!("{name} runs once on each host"))
         }
-        None => (labels.is_set(labels::PORTS) && labels.home_ports().is_none())
-            .then(|| format!("{name} does not share its ports")),
+        None => unshared_ports(earlier),
     }
+}
+
+/// Returns a clause about a container whose ports only its engine can bind.
+fn unshared_ports(earlier: &ContainerSummary) -> Option<String> {
+    let (name, labels) = (&earlier.name, earlier.labels());
+    (labels.is_set(labels::PORTS) && labels.home_ports().is_none())
+        .then(|| format!("{name} does not share its ports"))
 }

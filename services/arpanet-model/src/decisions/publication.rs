@@ -10,9 +10,9 @@ use arpanet_core::{NodeAddr, label};
 use super::placed::PlacedContainer;
 use super::ports;
 use super::survey::Survey;
-use crate::docker::{Binding, ContainerKey};
+use crate::docker::{Binding, ContainerKey, labels};
 use crate::error::{Error, Result};
-use crate::model::stable_hash;
+use crate::model::{AnyContainer, Capability, ContainerSummary, ServiceId, stable_hash};
 
 /// The random ports that a home node forwards. Engines and the kernel choose higher ones, and Swarm the same.
 const RANDOM_PORTS: RangeInclusive<u16> = 30_000..=32_767;
@@ -32,6 +32,8 @@ pub(super) struct Publication<'a> {
     /// Why only an engine can bind the `others`, as the end of "it publishes a port …".
     pub(super) engine_feature: Option<String>,
     can_forward: bool,
+    /// A container with one of its ports, in a service that it [replaces](super::request::ContainerRequest::replaces).
+    pub(super) replaced: Option<&'a ContainerSummary>,
 }
 
 /// The result for a container's node.
@@ -78,7 +80,24 @@ impl<'a> Publication<'a> {
             others,
             engine_feature,
             can_forward,
+            replaced: find_holder(survey, &request.replaces)
+                .filter(|_| survey.nodes.all_have(Capability::INTENTS)),
         })
+    }
+
+    /// Returns the value of [`label::PORTS_OF`]. Further replicas and later versions inherit it, so that all of them share their ports.
+    pub(super) fn ports_of(&self) -> &'a str {
+        let request = &self.survey.request;
+        let own = [ServiceId::of(&request.name, request.labels())];
+        let inherited = || {
+            Some(
+                find_holder(self.survey, &own)?
+                    .labels()
+                    .get(label::PORTS_OF),
+            )
+        };
+        let replaced = self.replaced.map(|old| old.labels().port_service());
+        replaced.or_else(inherited).unwrap_or_default()
     }
 
     /// Whether its node must have a version that reads the label with its ports.
@@ -114,8 +133,9 @@ impl<'a> Publication<'a> {
             .nodes
             .info(node)
             .is_some_and(|info| info.lacks_userland_proxy);
-        let is_bound = self.engine_feature.is_some()
-            || (node == self.home && !starts_first && has_proxy && sharing.next().is_none());
+        let is_shared = starts_first || self.replaced.is_some() || sharing.next().is_some();
+        let is_bound =
+            self.engine_feature.is_some() || (node == self.home && has_proxy && !is_shared);
         let mut published = HomePorts::new(self.home, Vec::new(), BTreeSet::new());
         let taken = self
             .placed_containers
@@ -187,6 +207,17 @@ impl<'a> Publication<'a> {
             (opening != self.survey.entry).then(|| format!("publishes {port} on {node}"))
         }
     }
+}
+
+/// Returns the latest container of these services that has a port of the new container. Running ones have priority.
+fn find_holder<'a>(survey: &'a Survey, services: &[ServiceId]) -> Option<&'a ContainerSummary> {
+    let ports = survey.request.ports.fixed();
+    let holders = survey.nodes.containers().filter(|known| {
+        services.iter().any(|service| known.is_in_unit(service))
+            && known.labels().has(labels::PROJECT)
+            && !known.labels().all_ports().is_disjoint(&ports)
+    });
+    holders.max_by_key(|known| (known.is_running, known.placed_at()))
 }
 
 /// Returns the fixed port of a binding, or else takes a random one.

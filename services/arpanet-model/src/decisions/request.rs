@@ -19,6 +19,10 @@ pub struct ContainerRequest {
     pub parameters: Parameters,
     /// The start of the id of the container that this one replaces. This one then has a [temporary name](crate::model::temporary_name).
     pub predecessor: Option<String>,
+    /// The services of its project that will be removed once it is ready. It shares its ports with one of them meanwhile.
+    ///
+    /// If its order [stops first](crate::model::Order::stops_first), the caller must stop them before it starts this container.
+    pub replaces: Vec<ServiceId>,
     /// The id to which its client has just resolved the name of its image, or else empty.
     pub image_id: String,
     /// The name that clients see for its image, if the settings have another one.
@@ -45,6 +49,7 @@ impl ContainerRequest {
         Ok(Self {
             name: ContainerNameBuf(name.trim_start_matches('/').to_owned()),
             predecessor: None,
+            replaces: Vec::new(),
             shown_image: None,
             caller: None,
             sidecars: Vec::new(),

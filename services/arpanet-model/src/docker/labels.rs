@@ -1,6 +1,6 @@
 //! The labels that the endpoint writes, and those of Compose that it reads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 use std::time::SystemTime;
 
@@ -86,7 +86,7 @@ const MAX_SERVICE_BYTES: usize = 253;
 #[rustfmt::skip]
 pub const READ: &[&str] = &[
     ID, PROJECT, SERVICE, NUMBER, CONFIG_HASH, ONE_OFF, label::REVISION, REPLICA, ORIGINAL, CALLER, GENERATION, NODE, GROUP, HOME, MEMORY,
-    PORTS, label::PUBLISHED, FORMER_IDS, label::MODE, label::FAILOVER, label::UNHEALTHY, label::DISPOSABLE, label::SOCKET, label::UPDATE,
+    PORTS, label::PUBLISHED, label::PORTS_OF, FORMER_IDS, label::MODE, label::FAILOVER, label::UNHEALTHY, label::DISPOSABLE, label::SOCKET, label::UPDATE,
     label::SHAREABLE, label::UPDATE_MONITOR,
     label::UPDATE_TIMEOUT, label::HOME, label::NODE, IMAGE, HOOK, DEPENDS_ON, label::INGRESS, label::SERVICE, label::GROUP, label::NET,
     label::IP, label::PORT, label::PLUGIN, TIMEOUT, WORKING_DIR, CONFIG_FILES,
@@ -305,6 +305,21 @@ impl<'a> Labels<'a> {
     /// Iterates over the ports in [`PORTS`].
     pub fn bound_ports(self) -> impl Iterator<Item = PublicPort> {
         self.get(PORTS).split(',').flat_map(str::parse)
+    }
+
+    /// Returns the ports that a container has in ingress, on its home node and in its engine.
+    pub fn all_ports(self) -> BTreeSet<PublicPort> {
+        let config = self.public_ports();
+        let published = config.published.iter().flat_map(|home| &home.ports);
+        let ingress = config.ingress.iter().map(|port| port.public());
+        let forwarded = published.map(|port| port.public()).chain(ingress);
+        forwarded.chain(self.bound_ports()).collect()
+    }
+
+    /// Returns the service of its project under whose name a container shares its ports. A renamed service keeps the earlier name for that.
+    pub fn port_service(self) -> &'a str {
+        let is_renamed = self.has(label::PORTS_OF);
+        self.get(if is_renamed { label::PORTS_OF } else { SERVICE })
     }
 
     /// Reads the labels that define the public ports of a container.

@@ -77,6 +77,7 @@ pub struct Stamp {
     pub published: Option<HomePorts>,
     /// The fixed ports that the engine binds.
     pub bound: Vec<PublicPort>,
+    pub ports_of: String,
 }
 
 impl Stamp {
@@ -106,6 +107,7 @@ impl Stamp {
             (labels::REQUEST, Some(self.original.into_label(&self.key))),
             (label::PUBLISHED, published),
             (labels::PORTS, Some(bound.join(","))),
+            (label::PORTS_OF, Some(self.ports_of)),
             (labels::ID, Some(self.key.0)),
         ];
         settings.remove_labels(label::PLACEMENT);

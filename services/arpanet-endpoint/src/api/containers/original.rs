@@ -11,7 +11,7 @@ use crate::services::revisions::images::TAG_PREFIX;
 use crate::transport::Engine;
 
 /// The labels that only repeat the request, or that only nodes need.
-const HIDDEN_LABELS: [&str; 9] = [
+const HIDDEN_LABELS: [&str; 10] = [
     labels::CALLER,
     labels::REPLICA,
     labels::SIDECARS,
@@ -20,6 +20,7 @@ const HIDDEN_LABELS: [&str; 9] = [
     labels::MEMORY,
     labels::FILES,
     label::PUBLISHED,
+    label::PORTS_OF,
     label::FORMER_ADDRESSES,
 ];
 /// The start of the `User-Agent` of Ansible's `community.docker`, which can replace a container for each label that it has not set.

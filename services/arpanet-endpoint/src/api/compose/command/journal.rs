@@ -133,6 +133,17 @@ pub(super) enum Progress {
     Detached,
 }
 
+/// The result of a command that has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// An `up` has succeeded, and has created or started containers, or removed orphans.
+    Deployed,
+    /// An `up` has failed, or was interrupted.
+    Failed,
+    /// The command has deployed nothing, like `stop`, `down`, `rm` and `create`.
+    Other,
+}
+
 #[derive(Debug)]
 pub(super) struct Journal {
     /// By the names of their replicas.
@@ -177,6 +188,8 @@ pub(super) struct Journal {
     /// Whether it has failed, and a later command has begun before the end of its undo.
     pub(super) is_superseded: bool,
     pub(super) is_over: bool,
+    /// Whether the steps at its end have begun.
+    pub(super) is_finished: bool,
 }
 
 impl Journal {
@@ -206,6 +219,7 @@ impl Journal {
             is_watched: false,
             is_superseded: false,
             is_over: false,
+            is_finished: false,
         }
     }
 
@@ -274,6 +288,18 @@ impl Journal {
                 }
                 None => self.created.is_empty() && !self.has_client(),
             }
+    }
+
+    /// Returns the result of the command at its end. An `up` that is interrupted before its first start looks like `compose create`.
+    #[expect(dead_code)]
+    pub(super) fn outcome(&self, nodes: &Nodes) -> Outcome {
+        let has_started = !self.requested.is_empty() || !self.started.is_empty();
+        match self.failure {
+            Some(_) if has_started || !self.is_interrupted => Outcome::Failed,
+            None if self.unmet.is_empty() && self.has_started_all(nodes) => Outcome::Deployed,
+            None if has_started => Outcome::Failed,
+            _ => Outcome::Other,
+        }
     }
 
     /// Whether the client has missed its next poll of a container, but is still connected and can continue.

@@ -26,6 +26,9 @@ use crate::transport::{Engine, Nodes, Parameters, RemovalOptions};
 /// Ends a command. A second call does nothing.
 pub(super) async fn finish(command: &Command) {
     let _turn = command.turn.write().await;
+    if std::mem::replace(&mut command.journal.lock().is_finished, true) {
+        return;
+    }
     let stopped = std::mem::take(&mut command.journal.lock().stopped);
     join_all(Vec::from_iter(
         stopped.values().map(|own| discard(command, own)),

@@ -93,6 +93,8 @@ fn deployments() -> Routes<NodeParts> {
         .add(POST, "/v1/deployments/{project}/{service}/restart", "restart_service", deployments::restart, "Restarts the replicas one at a time, and streams the progress and the result")
         .add(POST, "/v1/deployments/{project}/{service}/exec", "exec_in_replica", deployments::exec, "Runs a command in a running replica, with standard input and optionally a terminal")
         .add(GET, "/v1/deployments/{project}/{service}/usage", "read_usage", deployments::usage, "Measures the processor time and the memory of each running container, which takes 1 to 2 s")
+        .add(GET, "/v1/projects/{project}/history", "list_releases", deployments::releases, "Lists the last three releases of a project and their changes, with the latest one first")
+        .add(POST, "/v1/projects/{project}/rollback", "roll_back_project", deployments::rollback_project, "Returns a project to an earlier release, and streams the progress and the result; the body is optional, and migrations are not undone")
         .add(PUT, "/v1/images", "upload_image", deployments::upload_image, "Loads the archive of one image under a name, and returns its id; the names in the archive are ignored")
         .add(POST, "/v1/commands/interactive", "run_interactive_command", deployments::run_interactive, "Runs a command once like `/v1/commands`, with standard input and optionally a terminal")
         .add(POST, "/v1/commands", "run_command", deployments::run, "Runs a command once in the image and networks of a service, and streams its output and its exit code")

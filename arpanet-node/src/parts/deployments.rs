@@ -4,8 +4,8 @@ use std::sync::{Arc, Weak};
 
 use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, ExecRequest,
-    ImageArchive, LogLine, Operation, PastVersion, ReplicaUsage, Revision, RollbackRequest,
-    ServiceRemoval, ServiceSpec, VolumeStatus,
+    ImageArchive, LogLine, Operation, PastVersion, ProjectRollback, Release, ReplicaUsage,
+    Revision, RollbackRequest, ServiceRemoval, ServiceSpec, VolumeStatus,
 };
 use arpanet_core::runtime::{Exec, LogOptions};
 use arpanet_core::{Error, ErrorKind, Result};
@@ -76,6 +76,21 @@ impl Deployments for NodeDeployments {
         request: &RollbackRequest,
     ) -> Result<Operation<ApplyEvent, Applied>> {
         self.current().await?.rollback(name, request).await
+    }
+
+    async fn releases(&self, project: &str) -> Result<Vec<Release>> {
+        self.current().await?.releases(project).await
+    }
+
+    async fn rollback_project(
+        &self,
+        project: &str,
+        request: &RollbackRequest,
+    ) -> Result<Operation<ApplyEvent, ProjectRollback>> {
+        self.current()
+            .await?
+            .rollback_project(project, request)
+            .await
     }
 
     async fn past_logs(&self, name: &str, version: PastVersion) -> Result<Vec<LogLine>> {

@@ -8,8 +8,8 @@ use arpanet_client::{
 };
 use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, ExecRequest, LogLine, Operation,
-    PastVersion, ReplicaUsage, Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update,
-    VolumeStatus,
+    PastVersion, ProjectRollback, Release, ReplicaUsage, Revision, RollbackRequest, ServiceRemoval,
+    ServiceSpec, Update, VolumeStatus,
 };
 use arpanet_core::{Deployments, Error, ErrorKind};
 use axum::Json;
@@ -94,7 +94,7 @@ impl<T: JsonSchema> Input for WithUpgrade<T> {
     }
 }
 
-/// The body of a rollback. An empty body requests the previous revision.
+/// The body of a rollback. An empty body requests the previous revision or release.
 pub(crate) struct RollbackBody(RollbackRequest);
 
 impl<S: Send + Sync> FromRequest<S> for RollbackBody {
@@ -236,6 +236,19 @@ pub(crate) async fn rollback(
     RollbackBody(request): RollbackBody,
 ) -> Progress {
     let operation = api.rollback(&name(path), &request).await?;
+    Ok(stream_lines(operation))
+}
+
+pub(crate) async fn releases(api: Api, Path(project): Path<String>) -> ApiResult<Vec<Release>> {
+    Ok(Json(api.releases(&project).await?))
+}
+
+pub(crate) async fn rollback_project(
+    api: Api,
+    Path(project): Path<String>,
+    RollbackBody(request): RollbackBody,
+) -> Result<JsonLines<OperationLine<ApplyEvent, ProjectRollback>>, ApiError> {
+    let operation = api.rollback_project(&project, &request).await?;
     Ok(stream_lines(operation))
 }
 

@@ -5,8 +5,8 @@ use std::time::SystemTime;
 
 use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, ExecRequest,
-    ImageArchive, LogLine, Operation, PastVersion, ReplicaUsage, Revision, RollbackRequest,
-    ServiceRemoval, ServiceSpec, Update, VolumeStatus,
+    ImageArchive, LogLine, Operation, PastVersion, ProjectRollback, Release, ReplicaUsage,
+    Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update, VolumeStatus,
 };
 use arpanet_core::runtime::{Exec, LogOptions};
 use arpanet_core::{Error, ErrorKind, Result};
@@ -28,7 +28,7 @@ const PATH: &str = "/v1/deployments";
 impl NodeClient {
     /// Returns the service API. Its calls fail as [`Incompatible`](ErrorKind::Incompatible) if the agent has version 0.1.3 or older.
     ///
-    /// Version 0.1.4 has only `apply`, `get`, `list`, `logs`, `run`, `remove` and the calls for volumes.
+    /// Version 0.1.4 has only `apply`, `get`, `list`, `logs`, `run`, `remove` and the calls for volumes. Version 0.1.5 lacks the calls for projects.
     #[must_use]
     pub fn deployments(&self) -> Arc<dyn Deployments> {
         Arc::new(AgentDeployments(self.clone()))
@@ -45,6 +45,19 @@ fn path_of(name: &str) -> Result<String> {
         encode_segment(project),
         encode_segment(service)
     ))
+}
+
+fn path_of_project(project: &str) -> Result<String> {
+    // An empty name, or one of dots, would select another route.
+    if ServiceSpec::split_name(&format!("{project}/service")).is_err() {
+        let message = format!(
+            "{:?} is not the name of a project",
+            Error::sanitize(project)
+        );
+        let error = Error::new(ErrorKind::InvalidInput, message);
+        return Err(error.with_hint("use the first part of PROJECT/SERVICE, such as shop"));
+    }
+    Ok(format!("/v1/projects/{}", encode_segment(project)))
 }
 
 impl AgentDeployments {
@@ -155,6 +168,20 @@ impl Deployments for AgentDeployments {
     ) -> Result<Operation<ApplyEvent, Applied>> {
         self.begin(&format!("{}/rollback", path_of(name)?), request)
             .await
+    }
+
+    async fn releases(&self, project: &str) -> Result<Vec<Release>> {
+        let path = format!("{}/history", path_of_project(project)?);
+        self.json(self.0.request(Method::GET, &path)).await
+    }
+
+    async fn rollback_project(
+        &self,
+        project: &str,
+        request: &RollbackRequest,
+    ) -> Result<Operation<ApplyEvent, ProjectRollback>> {
+        let path = format!("{}/rollback", path_of_project(project)?);
+        self.begin(&path, request).await
     }
 
     async fn past_logs(&self, name: &str, version: PastVersion) -> Result<Vec<LogLine>> {

@@ -7,8 +7,15 @@ use itertools::Itertools;
 
 /// Further problems of one kind are only counted.
 const MAX_PER_KIND: usize = 5;
+/// The kinds that are printed although they do not degrade the cluster.
+const WARNINGS: [ProblemKind; 4] = [
+    ProblemKind::Placement,
+    ProblemKind::Relayed,
+    ProblemKind::RolledBack,
+    ProblemKind::FileSources,
+];
 
-/// Returns the status, the problems that degrade the cluster, and the warnings about placement and relays. Their hints have no backticks.
+/// Returns the status, the problems that degrade the cluster, and the warnings. Their hints have no backticks.
 pub(crate) async fn fetch(
     client: &NodeClient,
 ) -> Result<(StatusDetails, Vec<Problem>, Vec<Problem>)> {
@@ -22,9 +29,7 @@ pub(crate) async fn fetch(
         }
         problems => problems?,
     };
-    problems.retain(|problem| {
-        problem.degrades || matches!(problem.kind, ProblemKind::Placement | ProblemKind::Relayed)
-    });
+    problems.retain(|problem| problem.degrades || WARNINGS.contains(&problem.kind));
     for problem in &mut problems {
         problem.hint.retain(|letter| letter != '`');
     }

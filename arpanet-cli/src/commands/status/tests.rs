@@ -137,3 +137,37 @@ fn each_documented_condition_degrades_the_cluster() {
         assert_eq!(kinds, expected, "case {index}");
     }
 }
+
+#[test]
+fn mixed_revisions_degrade_the_cluster_but_a_rollback_and_mixed_files_do_not() {
+    let containers = json!([
+        {"node": "0.1", "name": "shop-web-1", "state": "running"},
+        {"node": "0.1", "name": "shop-web-1.old-1", "state": "replaced"},
+        {"node": "0.1", "name": "shop-web-2", "state": "stopped"},
+        {"node": "0.2", "name": "shop-web-3", "state": "running", "cause": "outdated"},
+    ]);
+    let applications = json!({
+        "services": [{"name": "shop/web", "project": "shop", "running": 2, "expected": 2, "containers": containers, "file_sources": ["0.1", "0.2"]}],
+        "rolled_back": {"shop": ["shop/web"]},
+    });
+    let mut state = ClusterState::from(cluster(2));
+    state.applications = serde_json::from_value::<Applications>(applications)
+        .unwrap()
+        .into();
+    let expected = [
+        (true, "shop-web-3 on node2", "`arpanet2 scale shop/web 3`"),
+        (false, "from node1 and node2", "--force-recreate web`"),
+        (
+            false,
+            "file still has the rejected version of shop/web",
+            "history shop`",
+        ),
+    ];
+    let found = state.problems();
+    let lines = problems::summarize(&found, true).into_iter();
+    for ((problem, line), (degrades, text, hint)) in lines.zip_eq(expected) {
+        assert_eq!(problem.degrades, degrades, "{line}");
+        assert!(line.contains(text), "{line}");
+        assert!(problem.hint.contains(hint), "{}", problem.hint);
+    }
+}

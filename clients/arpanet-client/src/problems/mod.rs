@@ -4,12 +4,13 @@ mod containers;
 mod engines;
 mod nodes;
 mod ports;
+mod revisions;
 mod services;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use arpanet_core::application::Applications;
+use arpanet_core::application::{Applications, ServiceContainer};
 use arpanet_core::cluster::{MembershipProblem, MembershipProblemKind};
 use arpanet_core::health::ContainerHealth;
 use arpanet_core::ingress::IngressStatus;
@@ -89,9 +90,14 @@ pub enum ProblemKind {
     Placement,
     /// Two nodes reach each other only through a relay.
     Relayed,
+    // Programs can cast a variant to a number, so released variants keep theirs.
+    /// A project was not deployed since its last rollback.
+    RolledBack = 21,
+    /// The replicas of a service copy their configuration files from several hosts.
+    FileSources = 22,
     /// A kind of a later version.
     #[serde(other)]
-    Unknown,
+    Unknown = 20,
 }
 
 impl ProblemKind {
@@ -241,6 +247,7 @@ impl ClusterState {
             problems.extend(services::of_duplicates(self));
             problems.extend(services::of_stuck_removals(self));
             problems.extend(services::of_services(self));
+            problems.extend(revisions::of_rollbacks(self));
             problems.extend(ports::of_ingress(self));
             problems.extend(ports::of_home_nodes(self));
             problems.extend(containers::of_containers(self));
@@ -282,6 +289,10 @@ impl ClusterState {
     fn is_current(&self, address: NodeAddr) -> bool {
         self.is_up(address) && !self.details.disconnected_nodes.contains(&address)
     }
+}
+
+fn describe_container(state: &ClusterState, container: &ServiceContainer) -> String {
+    format!("{} on {}", container.name, state.node_name(container.node))
 }
 
 fn abbreviate(names: impl IntoIterator<Item = String>, separator: &str) -> String {

@@ -10,7 +10,9 @@ use arpanet_core::discovery::Health;
 
 use super::ProblemLevel::{Failure, Warning};
 use super::engines::is_engine;
-use super::{ClusterState, Problem, ProblemKind, Subject, abbreviate, nodes};
+use super::{
+    ClusterState, Problem, ProblemKind, Subject, abbreviate, describe_container, nodes, revisions,
+};
 use crate::{DRAINED_REASON, ListedInstance, ListedService};
 
 pub(super) fn of_duplicates(state: &ClusterState) -> Vec<Problem> {
@@ -100,14 +102,11 @@ pub(super) fn of_services(state: &ClusterState) -> Vec<Problem> {
             problems.push(of_application(state, service, &failed));
         }
         problems.extend(of_deploy(state, service));
-        problems.extend(of_outdated(state, service));
-        problems.extend(of_overruled(state, service));
+        problems.extend(revisions::of_outdated(state, service));
+        problems.extend(revisions::of_overruled(state, service));
+        problems.extend(revisions::of_file_sources(state, service));
     }
     problems
-}
-
-fn describe_container(state: &ClusterState, container: &ServiceContainer) -> String {
-    format!("{} on {}", container.name, state.node_name(container.node))
 }
 
 /// Whether a run of Compose has ended before it has started a container of the service.
@@ -116,41 +115,6 @@ fn is_interrupted(service: &ApplicationService) -> bool {
     !service.is_applied
         && service.project.is_some()
         && causes.any(|cause| cause == Some(Cause::Interrupted))
-}
-
-fn of_outdated(state: &ClusterState, service: &ApplicationService) -> Option<Problem> {
-    let outdated = service
-        .containers
-        .iter()
-        .filter(|container| container.cause == Some(Cause::Outdated));
-    let names = Vec::from_iter(outdated.map(|container| describe_container(state, container)));
-    if names.is_empty() {
-        return None;
-    }
-    let message = format!("service {} does not run its current revision", service.name);
-    let hint = "apply the service again; the cluster replaces only replicas without data, and needs a majority of the nodes for that";
-    let detail = format!("Another revision runs in {}.", abbreviate(names, ", "));
-    let problem = Problem::new(ProblemKind::DeployStuck, Warning, message, hint).detail(detail);
-    Some(problem.about([Subject::new("service", &service.name)]))
-}
-
-fn of_overruled(state: &ClusterState, service: &ApplicationService) -> Option<Problem> {
-    let (lost, name) = (service.overruled.as_ref()?, &service.name);
-    let message = format!("a deploy of {name} was lost in a partition");
-    let detail = format!(
-        "A client of {} has deployed {}, and the other side has changed the service later.",
-        state.node_name(lost.node),
-        lost.image
-    );
-    let hint = match service.is_applied {
-        true => "apply the version that should run, even if it runs already".to_owned(),
-        false => format!(
-            "deploy the version that should run: `docker compose up --force-recreate {}`",
-            service.short_name()
-        ),
-    };
-    let problem = Problem::new(ProblemKind::DeployStuck, Warning, message, hint).detail(detail);
-    Some(problem.about([Subject::new("service", name)]))
 }
 
 fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Problem> {

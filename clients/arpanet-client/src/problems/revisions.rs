@@ -1,0 +1,108 @@
+//! The services that might run another version than their operator expects.
+
+use std::collections::BTreeSet;
+
+use arpanet_core::application::{ApplicationService, Cause, ServingState};
+
+use super::ProblemLevel::Warning;
+use super::{ClusterState, Problem, ProblemKind, Subject, abbreviate, describe_container};
+
+pub(super) fn of_rollbacks(state: &ClusterState) -> impl Iterator<Item = Problem> {
+    let projects = state.applications.rolled_back.iter();
+    projects.map(|(project, changed)| of_rollback(state, project, changed))
+}
+
+fn of_rollback(state: &ClusterState, project: &str, changed: &BTreeSet<String>) -> Problem {
+    let all = state.applications.services.iter();
+    let mut services =
+        Vec::from_iter(all.filter(|service| service.project.as_deref() == Some(project)));
+    // A rollback that has only removed services concerns the remaining ones.
+    if services
+        .iter()
+        .any(|service| changed.contains(&service.name))
+    {
+        services.retain(|service| changed.contains(&service.name));
+    }
+    let names = abbreviate(changed.iter().cloned(), ", ");
+    let (detail, step) = match services.iter().all(|service| service.is_applied) {
+        true => (
+            format!("The next apply can bring the rejected version of {names} back."),
+            "apply a corrected version",
+        ),
+        false => (
+            format!(
+                "Its compose file still has the rejected version of {names}, unless you have corrected it."
+            ),
+            "correct the file or the code, and then run `docker compose up -d`",
+        ),
+    };
+    let message = format!("project {project} was rolled back");
+    let hint = format!("{step}; `arpanet2 history {project}` lists the changes");
+    let subjects = services
+        .iter()
+        .map(|service| Subject::new("service", &service.name));
+    Problem::new(ProblemKind::RolledBack, Warning, message, hint)
+        .detail(detail)
+        .about(subjects)
+}
+
+pub(super) fn of_outdated(state: &ClusterState, service: &ApplicationService) -> Option<Problem> {
+    use ServingState::{Hidden, Replaced, Standby};
+    let (name, containers) = (&service.name, service.containers.iter());
+    let outdated = containers
+        .clone()
+        .filter(|container| container.cause == Some(Cause::Outdated));
+    let names = Vec::from_iter(outdated.map(|container| describe_container(state, container)));
+    if names.is_empty() {
+        return None;
+    }
+    let replicas =
+        containers.filter(|container| !matches!(container.state, Hidden | Replaced | Standby));
+    let count = BTreeSet::from_iter(replicas.map(|container| &container.name)).len();
+    let hint = match service.is_applied {
+        true => "apply the service again; the cluster replaces only replicas without data, and needs a majority of the nodes for that".to_owned(),
+        false => format!("`arpanet2 scale {name} {count}` gives all replicas the current revision, and `docker compose up -d` gives them that of the compose file"),
+    };
+    let message = format!("service {name} does not run its current revision");
+    let detail = format!("Another revision runs in {}.", abbreviate(names, ", "));
+    let problem = Problem::new(ProblemKind::DeployStuck, Warning, message, hint).detail(detail);
+    Some(problem.about([Subject::new("service", name)]))
+}
+
+pub(super) fn of_overruled(state: &ClusterState, service: &ApplicationService) -> Option<Problem> {
+    let (lost, name) = (service.overruled.as_ref()?, &service.name);
+    let message = format!("a deploy of {name} was lost in a partition");
+    let detail = format!(
+        "A client of {} has deployed {}, and the other side has changed the service later.",
+        state.node_name(lost.node),
+        lost.image
+    );
+    let hint = match service.is_applied {
+        true => "apply the version that should run, even if it runs already".to_owned(),
+        false => format!(
+            "deploy the version that should run: `docker compose up --force-recreate {}`",
+            service.short_name()
+        ),
+    };
+    let problem = Problem::new(ProblemKind::DeployStuck, Warning, message, hint).detail(detail);
+    Some(problem.about([Subject::new("service", name)]))
+}
+
+pub(super) fn of_file_sources(
+    state: &ClusterState,
+    service: &ApplicationService,
+) -> Option<Problem> {
+    let (name, sources) = (&service.name, &service.file_sources);
+    if sources.is_empty() {
+        return None;
+    }
+    let hosts = abbreviate(sources.iter().map(|node| state.node_name(*node)), " and ");
+    let message = format!("the replicas of {name} copy their files from {hosts}");
+    let detail = "A change of a file on one host reaches only some replicas.".to_owned();
+    let hint = format!(
+        "run `docker compose up -d --force-recreate {}` on the host that has the right files",
+        service.short_name()
+    );
+    let problem = Problem::new(ProblemKind::FileSources, Warning, message, hint).detail(detail);
+    Some(problem.about([Subject::new("service", name)]))
+}

@@ -90,17 +90,26 @@ pub(crate) enum Command {
     Events(commands::events::EventsArgs),
     /// List the services
     Services(commands::services::ListArgs),
-    /// List the last three revisions of a service of Compose or of the service API
+    /// List the last three releases of a project, or revisions of a service, with their changes
     History {
-        /// The service, such as shop/web
-        #[arg(value_name = "PROJECT/SERVICE", value_parser = commands::history::parse_name)]
-        service: String,
+        /// The project, such as shop, or the service, such as shop/web
+        #[arg(value_name = "PROJECT|PROJECT/SERVICE", value_parser = commands::history::parse_name)]
+        name: String,
     },
-    /// Return services to their previous revision
+    /// Return a project to its previous release, or services to their previous revision
     ///
-    /// Deploys that revision again, for one service after another, and keeps the number of replicas. The revision gets a new number, so a
-    /// second rollback undoes the first. After an interrupted `docker compose up`, a service returns to the revision that ran before.
+    /// For a project, prints the plan, and then changes each service after its dependencies. Renamed and removed services return, and those
+    /// that the release lacks are removed. A service with data stays as it is, unless you confirm. Jobs never run again, and migrations are not undone.
+    ///
+    /// Services that you list return one after another, and keep their number of replicas. After an interrupted `docker compose up`, a
+    /// service returns to the revision that ran before.
+    ///
+    /// The restored version gets a new number, so a second rollback undoes the first.
     Rollback(commands::rollback::RollbackArgs),
+    /// Change the number of replicas of a service, with its current revision
+    ///
+    /// Reads no compose file, so it does not undo a rollback. The next `docker compose up` restores the number of the file.
+    Scale(commands::scale::ScaleArgs),
     /// List, create and remove application networks
     Networks(commands::networks::NetworksArgs),
     /// List the ports that all nodes forward, with their services and instances

@@ -13,9 +13,14 @@ use crate::output::{print_message, printable};
 
 /// Prints an effect, and returns whether the operator accepts it. Returns `None` without a terminal.
 pub(crate) fn ask(effect: &str) -> Option<bool> {
+    ask_question(&format!("{effect}\nContinue?"))
+}
+
+/// Returns whether the operator answers with yes. Returns `None` without a terminal.
+pub(crate) fn ask_question(question: &str) -> Option<bool> {
     let terminal = Term::stderr();
     (std::io::stdin().is_terminal() && terminal.is_term()).then(|| {
-        let answer = terminal.write_str(&format!("{effect}\nContinue? [y/N] "));
+        let answer = terminal.write_str(&format!("{question} [y/N] "));
         let answer = answer.and_then(|()| terminal.read_line());
         answer.is_ok_and(|answer| ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
     })

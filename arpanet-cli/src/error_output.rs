@@ -95,21 +95,61 @@ pub fn strip_error_prefix(stderr: &[u8]) -> String {
     text.strip_prefix("error: ").unwrap_or(text).to_owned()
 }
 
-/// Replaces a hint of the service API that names a route.
+/// The steps that replace hints with these routes. The first match applies.
+const COMMAND_HINTS: [(&str, &str); 4] = [
+    ("/v1/nodes/NODE/drain", "run arpanet2 undrain for a node"),
+    (
+        "/v1/nodes/NODE/labels",
+        "arpanet2 nodes lists the labels of the nodes, and arpanet2 label sets them",
+    ),
+    (
+        "DELETE /v1/nodes/",
+        "start that node; if it is lost for good, remove it with arpanet2 forget",
+    ),
+    (
+        "GET /v1/nodes ",
+        "arpanet2 nodes lists the capacity and the labels of each node",
+    ),
+];
+
+/// Replaces the routes and fields of the service API in a hint with commands and flags.
 pub(crate) fn with_command_hint(error: Error) -> Error {
-    let route = error
-        .hint()
-        .and_then(|hint| hint.split_once(" /v1/")?.1.split(' ').next());
-    let hint = match route.map(|route| route.strip_prefix("deployments/")?.strip_suffix("/history"))
-    {
-        None => return error,
-        Some(Some(service)) => format!("arpanet2 history {service} lists its revisions"),
-        Some(None) if error.kind() == ErrorKind::Incompatible => {
+    let Some(hint) = error.hint() else {
+        return error;
+    };
+    let route = hint
+        .split_once(" /v1/")
+        .and_then(|(_, path)| path.split(' ').next());
+    let history = route.and_then(|route| route.strip_suffix("/history")?.split_once('/'));
+    let hint = match history {
+        Some(("projects", project)) => format!("arpanet2 history {project} lists its releases"),
+        Some((_, service)) => format!("arpanet2 history {service} lists its revisions"),
+        None if route.is_none() => hint
+            .replace("confirm_data", "--yes")
+            .replace("image_only", "--image-only"),
+        None if error.kind() == ErrorKind::Incompatible => {
             "run arpanet2 upgrade on each host with an earlier version".to_owned()
         }
-        Some(None) => {
-            "arpanet2 status lists the nodes and the services, with their problems".to_owned()
+        None => {
+            let known = COMMAND_HINTS.iter().find(|(route, _)| hint.contains(route));
+            let general = "arpanet2 status lists the nodes and the services, with their problems";
+            known.map_or(general, |(_, step)| step).to_owned()
         }
     };
     error.with_hint(hint)
+}
+
+#[test]
+fn hints_have_commands_instead_of_routes_and_fields() {
+    for (hint, expected) in [
+        ("GET /v1/projects/shop/history", "history shop lists"),
+        ("GET /v1/deployments/a/b/history has", "history a/b lists"),
+        ("use DELETE /v1/nodes/NODE/drain", "arpanet2 undrain"),
+        ("use DELETE /v1/nodes/NODE", "arpanet2 forget"),
+        ("GET /v1/deployments lists them", "arpanet2 status"),
+        ("repeat it with confirm_data", "repeat it with --yes"),
+    ] {
+        let error = with_command_hint(usage_error("failed", hint));
+        assert!(error.hint().unwrap().contains(expected), "{error:?}");
+    }
 }

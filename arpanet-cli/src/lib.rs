@@ -13,6 +13,7 @@ mod commands;
 mod confirmation;
 mod container_lookup;
 mod context;
+mod deploy_progress;
 mod docker_login;
 mod endpoint;
 pub mod error_output;
@@ -129,10 +130,13 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Events(args) => commands::events::run(context, &args).await,
         Command::Label(args) => commands::label::run(context, args).await,
         Command::Services(args) => commands::services::list(context, &args).await,
-        Command::History { service } => commands::history::run(context, &service)
+        Command::History { name } => commands::history::run(context, &name)
             .await
             .map_err(error_output::with_command_hint),
         Command::Rollback(args) => commands::rollback::run(context, &args)
+            .await
+            .map_err(error_output::with_command_hint),
+        Command::Scale(args) => commands::scale::run(context, &args)
             .await
             .map_err(error_output::with_command_hint),
         Command::Networks(args) => commands::networks::run(context, args).await,

@@ -1,5 +1,8 @@
-//! Finds the node that an argument names.
+//! Finds the node that an argument names, and the names of nodes.
 
+use std::collections::BTreeMap;
+
+use arpanet_client::NodeClient;
 use arpanet_core::roster::NodeRef;
 use arpanet_core::{NodeAddr, Result};
 use arpanet_node::state_files::NodeState;
@@ -43,5 +46,26 @@ pub(crate) fn describe(node: &NodeRef, address: NodeAddr) -> String {
     match node {
         NodeRef::Address(_) => address.to_string(),
         NodeRef::Name(name) => format!("{address} ({name})"),
+    }
+}
+
+/// The names of the cluster's nodes, including the stopped ones.
+pub(crate) struct NodeNames(pub(crate) BTreeMap<NodeAddr, String>);
+
+impl NodeNames {
+    /// Returns no names after an error, because that must not prevent a rollback.
+    pub(crate) async fn fetch(client: &NodeClient) -> Self {
+        let Ok(details) = client.status_details().await else {
+            return Self(BTreeMap::new());
+        };
+        let nodes = details.status.nodes.iter().chain(&details.stopped_nodes);
+        let names = nodes.map(|node| (node.address, node.name.to_string()));
+        Self(names.collect())
+    }
+
+    /// Returns the name of a node, or the address of a removed one.
+    pub(crate) fn of(&self, node: NodeAddr) -> String {
+        let name = self.0.get(&node).cloned();
+        name.unwrap_or_else(|| node.to_string())
     }
 }

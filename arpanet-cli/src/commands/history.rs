@@ -1,68 +1,215 @@
 //! `arpanet2 history`
 
-use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
-use arpanet_core::deployment::{Revision, ServiceSpec};
-use arpanet_core::{NodeAddr, Result};
+use arpanet_client::NodeClient;
+use arpanet_core::deployment::{Release, ReleasedService, Revision, ServiceChange, ServiceSpec};
+use arpanet_core::{ErrorKind, Result};
+use itertools::Itertools;
 
+use crate::applications;
 use crate::context::CommandContext;
+use crate::error_output::usage_error;
 use crate::layer_progress::short_id;
+use crate::node_lookup::NodeNames;
 use crate::output::{printable, table};
 
-/// Accepts `PROJECT/SERVICE`.
+/// Accepts `PROJECT` and `PROJECT/SERVICE`. The client checks the name of a project.
 pub(crate) fn parse_name(text: &str) -> Result<String> {
-    ServiceSpec::split_name(text).map(|_| text.to_owned())
+    if !is_project(text) {
+        ServiceSpec::split_name(text)?;
+    }
+    Ok(text.to_owned())
 }
 
-pub(crate) async fn run(context: &CommandContext, service: &str) -> Result<()> {
+pub(super) fn is_project(name: &str) -> bool {
+    !name.contains('/')
+}
+
+pub(crate) async fn run(context: &CommandContext, name: &str) -> Result<()> {
     let client = context.client()?;
-    let history = client.deployments().history(service).await?;
-    let details = client.status_details().await?;
-    let nodes = details.status.nodes.iter().chain(&details.stopped_nodes);
-    let names = nodes.map(|it| (it.address, it.name.to_string())).collect();
-    context.print(&history, |history| render(history, &names))
+    let nodes = NodeNames::fetch(&client).await;
+    if is_project(name) {
+        let releases = read_releases(&client, name).await?;
+        return context.print(&releases, |releases| render_releases(releases, &nodes));
+    }
+    let history = client.deployments().history(name).await?;
+    context.print(&history, |history| render_revisions(history, &nodes))
 }
 
-fn render(history: &[Revision], names: &BTreeMap<NodeAddr, String>) -> String {
-    let rows = history.iter().enumerate().map(|(index, revision)| {
-        let marker = if index == 0 { " (current)" } else { "" };
-        let time = UNIX_EPOCH + Duration::from_secs(revision.deployed_at);
-        let name = names.get(&revision.node).cloned();
+/// Returns the releases of a project. If only services have that name, the error has their full names.
+pub(super) async fn read_releases(client: &NodeClient, name: &str) -> Result<Vec<Release>> {
+    let error = match client.deployments().releases(name).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => error,
+        result => return result,
+    };
+    let all = applications::fetch(client).await?.services;
+    let mut projects = all.iter().flat_map(|service| &service.project);
+    let named = all
+        .iter()
+        .filter(|service| applications::is_named(service, name));
+    let full_names = named.map(|service| printable(&service.name)).join(" or ");
+    if full_names.is_empty() || projects.any(|project| project.eq_ignore_ascii_case(name)) {
+        return Err(error);
+    }
+    let hint = format!("write a service as PROJECT/SERVICE: {full_names}");
+    Err(usage_error(format!("{name} is not a project"), &hint))
+}
+
+fn render_releases(releases: &[Release], nodes: &NodeNames) -> String {
+    let rows = releases.iter().enumerate().map(|(index, release)| {
+        let mut lines = Vec::from_iter(release.name.iter().map(|name| format!("name: {name}")));
+        lines.extend(match release.rollback_to {
+            Some(number) => Some(format!("rollback to release {number}")),
+            None => release.is_rollback.then(|| "rollback".to_owned()),
+        });
+        lines.extend(release.services.iter().filter_map(describe_service));
         vec![
-            format!("{}{marker}", revision.number),
-            humantime::format_rfc3339_seconds(time).to_string(),
-            name.unwrap_or_else(|| revision.node.to_string()),
-            printable(&revision.image),
-            printable(short_id(&revision.image_id)),
+            format_number(release.number, index),
+            format_time(release.deployed_at),
+            nodes.of(release.node),
+            lines.iter().map(|line| printable(line)).join("\n"),
         ]
     });
-    table(&["REVISION", "DEPLOYED", "NODE", "IMAGE", "IMAGE ID"], rows)
+    table(&["RELEASE", "DEPLOYED", "NODE", "CHANGES"], rows)
+}
+
+fn render_revisions(history: &[Revision], nodes: &NodeNames) -> String {
+    let rows = history.iter().enumerate().map(|(index, revision)| {
+        let mut parts = Vec::from_iter(revision.has_failed.then(|| "deploy failed".to_owned()));
+        parts.extend(
+            revision
+                .rollback_to
+                .map(|number| format!("rollback to revision {number}")),
+        );
+        parts.extend(list_changes(revision));
+        vec![
+            format_number(revision.number, index),
+            format_time(revision.deployed_at),
+            nodes.of(revision.node),
+            printable(&revision.image),
+            printable(short_id(&revision.image_id)),
+            printable(&parts.join("; ")),
+        ]
+    });
+    let header = [
+        "REVISION", "DEPLOYED", "NODE", "IMAGE", "IMAGE ID", "CHANGES",
+    ];
+    table(&header, rows)
+}
+
+fn format_number(number: u64, row: usize) -> String {
+    format!("{number}{}", if row == 0 { " (current)" } else { "" })
+}
+
+fn format_time(seconds: u64) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string()
+}
+
+pub(super) fn describe_image(revision: &Revision) -> String {
+    format!(
+        "image {} ({})",
+        revision.image,
+        short_id(&revision.image_id)
+    )
+}
+
+/// Returns `None` for an unchanged service.
+fn describe_service(service: &ReleasedService) -> Option<String> {
+    let changes = list_changes(&service.revision);
+    let text = match service.change {
+        ServiceChange::Unchanged => return None,
+        ServiceChange::Added => format!("added with {}", describe_image(&service.revision)),
+        ServiceChange::Removed => "removed".to_owned(),
+        _ if changes.is_empty() => "changed".to_owned(),
+        _ => changes.join("; "),
+    };
+    Some(format!("{}: {text}", service.name))
+}
+
+fn list_changes(revision: &Revision) -> Vec<String> {
+    let Some(changes) = &revision.changes else {
+        return Vec::new();
+    };
+    let image = changes
+        .earlier_image
+        .iter()
+        .map(|earlier| match *earlier == revision.image {
+            true => describe_image(revision),
+            false => format!("image {earlier} -> {}", revision.image),
+        });
+    let lists = [
+        ("variable", &changes.variables),
+        ("file", &changes.files),
+        ("setting", &changes.settings),
+    ];
+    let lists = lists
+        .into_iter()
+        .filter_map(|(noun, names)| match &names[..] {
+            [] => None,
+            [name] => Some(format!("{noun} {name}")),
+            _ => Some(format!("{noun}s {}", names.join(", "))),
+        });
+    let omitted = (changes.omitted > 0).then(|| format!("{} more", changes.omitted));
+    image.chain(lists).chain(omitted).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use arpanet_core::NodeAddr;
+    use serde_json::{from_value, json};
+
     use super::*;
 
+    fn revision(number: u64, node: &str) -> Revision {
+        let (id, node) = ("sha256:0123456789abcdef".to_owned(), node.parse().unwrap());
+        Revision::new(number, "web:1".into(), id, number, node, false)
+    }
+
+    fn names(node: NodeAddr) -> NodeNames {
+        NodeNames([(node, "node1".to_owned())].into())
+    }
+
     #[test]
-    fn marks_the_current_revision_and_prints_the_address_of_a_removed_node() {
-        let history = [(4, "0.1"), (2, "0.7")].map(|(number, node)| {
-            let id = "sha256:0123456789abcdef".to_owned();
-            Revision::new(
-                number,
-                "web:1".into(),
-                id,
-                number,
-                node.parse().unwrap(),
-                false,
-            )
-        });
-        let names = [(history[0].node, "node1".to_owned())].into();
+    fn marks_revisions_and_prints_the_address_of_a_removed_node() {
+        let mut history = [revision(4, "0.1"), revision(2, "0.7")];
+        history[0].rollback_to = Some(1);
+        history[1].has_failed = true;
+        history[1].changes = from_value(json!({"settings": ["Cmd"]})).unwrap();
         let expected = [
-            "REVISION     DEPLOYED              NODE   IMAGE  IMAGE ID",
-            "4 (current)  1970-01-01T00:00:04Z  node1  web:1  0123456789ab",
-            "2            1970-01-01T00:00:02Z  0.7    web:1  0123456789ab",
+            "REVISION     DEPLOYED              NODE   IMAGE  IMAGE ID      CHANGES",
+            "4 (current)  1970-01-01T00:00:04Z  node1  web:1  0123456789ab  rollback to revision 1",
+            "2            1970-01-01T00:00:02Z  0.7    web:1  0123456789ab  deploy failed; setting Cmd",
         ];
-        assert_eq!(render(&history, &names), expected.join("\n"));
+        let text = render_revisions(&history, &names(history[0].node));
+        assert_eq!(text, expected.join("\n"));
+    }
+
+    #[test]
+    fn a_release_has_a_line_for_each_changed_service_and_no_control_characters() {
+        use ServiceChange::{Added, Changed, Removed, Unchanged};
+        let mut revision = revision(1, "0.1");
+        let changes = json!({"earlier_image": "web:2", "variables": ["A", "B\n\u{1b}"], "files": ["/key"], "omitted": 2});
+        revision.changes = from_value(changes).unwrap();
+        let services = [
+            ("a", Added),
+            ("b", Changed),
+            ("c", Removed),
+            ("d", Unchanged),
+        ]
+        .map(|(name, change)| {
+            ReleasedService::new(format!("shop/{name}"), change, revision.clone())
+        });
+        let mut release = Release::new(3, 0, revision.node, services.into());
+        release.rollback_to = Some(1);
+        let expected = [
+            "RELEASE      DEPLOYED              NODE   CHANGES",
+            "3 (current)  1970-01-01T00:00:00Z  node1  rollback to release 1",
+            "shop/a: added with image web:1 (0123456789ab)",
+            r"shop/b: image web:2 -> web:1; variables A, B\n\u001b; file /key; 2 more",
+            "shop/c: removed",
+        ];
+        let text = render_releases(&[release], &names(revision.node));
+        itertools::assert_equal(text.lines().map(str::trim_start), expected);
     }
 }

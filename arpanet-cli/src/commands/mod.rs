@@ -34,6 +34,7 @@ pub(crate) mod resume;
 pub(crate) mod roles;
 pub(crate) mod rollback;
 pub(crate) mod run;
+pub(crate) mod scale;
 pub(crate) mod services;
 pub(crate) mod setup;
 pub(crate) mod start;

@@ -7,10 +7,12 @@ import { count } from "./format.js";
 import { Log } from "./logs.js";
 import { buildModel } from "./model.js";
 import { linkProblems } from "./problems.js";
+import { Releases } from "./releases.js";
 import { parameter, segments, withQuery } from "./routes.js";
 import { search } from "./search.js";
 import { containerView } from "./views/container.js";
 import { frame } from "./views/frame.js";
+import { projectView } from "./views/history.js";
 import { LISTS, LIST_NAMES, listView, searchView } from "./views/lists.js";
 import { networkView } from "./views/network.js";
 import { nodeView } from "./views/node.js";
@@ -35,7 +37,7 @@ let [nextDrawAt, isDrawScheduled] = [0, false];
 
 /**
  * The request that belongs to the current view.
- * @type {{ key: string, stop: AbortController, log?: Log, trace?: Trace } | undefined}
+ * @type {{ key: string, stop: AbortController, log?: Log, trace?: Trace, releases?: Releases } | undefined}
  */
 let task;
 
@@ -80,6 +82,7 @@ function selectView(model, problems, matches) {
   const name = rest.at(-1) ?? "";
   const container = kind === "containers" ? model.nodeAt.get(rest[0])?.containers.find((it) => it.name === name) : undefined;
   if (container) return [name, containerView(container, problems, followLog(container))];
+  if (kind === "projects" && name) return [name, projectView(name, followReleases(name), model, problems)];
   if (kind === "why") return ["Why", whyView(model, startTrace(model))];
   stopTask();
   if (kind === "") return ["Overview", overview(model, problems, connection.isLive)];
@@ -119,6 +122,20 @@ function followLog({ node, name, shown }) {
   task = { key, stop, log };
   if (!document.hidden) void log.follow(`${node.address}/${name}`, isRunning, stop.signal, scheduleDraw);
   return log;
+}
+
+/**
+ * @param {string} project
+ * @returns {Releases}
+ */
+function followReleases(project) {
+  const key = `${project} ${document.hidden}`;
+  if (task?.key === key && task.releases) return task.releases;
+  stopTask();
+  const releases = new Releases();
+  task = { key, stop: new AbortController(), releases };
+  if (!document.hidden) void releases.follow(project, task.stop.signal, scheduleDraw);
+  return releases;
 }
 
 /**

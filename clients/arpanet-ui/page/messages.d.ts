@@ -90,6 +90,25 @@ export interface Revision {
   image_id: string;
   deployed_at: number;
   node: string;
+  changes?: { earlier_image?: string; variables?: string[]; files?: string[]; settings?: string[]; omitted: number };
+  rollback_to?: number;
+  has_failed?: true;
+}
+
+export interface ReleasedService {
+  name: string;
+  change: string;
+  revision: Revision;
+}
+
+export interface Release {
+  number: number;
+  name?: string;
+  deployed_at: number;
+  node: string;
+  is_rollback?: true;
+  rollback_to?: number;
+  services: ReleasedService[];
 }
 
 export interface Application {

@@ -8,7 +8,7 @@ use axum::routing::get;
 const INDEX: &str = include_str!("../page/index.html");
 
 /// The paths for which `page/main.js` has a view.
-const VIEWS: [&str; 12] = [
+const VIEWS: [&str; 13] = [
     "/",
     "/nodes",
     "/nodes/{node}",
@@ -16,6 +16,7 @@ const VIEWS: [&str; 12] = [
     "/containers/{node}/{name}",
     "/services",
     "/services/{name}",
+    "/projects/{name}",
     "/networks",
     "/networks/{name}",
     "/ingress",
@@ -41,12 +42,14 @@ const FILES: &[(&str, &str)] = files![
     "main.js",
     "model.js",
     "problems.js",
+    "releases.js",
     "routes.js",
     "search.js",
     "state.js",
     "widgets.js",
     "views/container.js",
     "views/frame.js",
+    "views/history.js",
     "views/lists.js",
     "views/map.js",
     "views/network.js",

@@ -35,6 +35,7 @@ pub(crate) fn router(agent: NodeClient, access: Access) -> Router {
         .route("/api/feed", get(read_feed))
         .route("/api/why", get(diagnose))
         .route("/api/logs/{node}/{container}", get(read_logs))
+        .route("/api/releases/{project}", get(list_releases))
         .route_layer(from_fn_with_state(access.clone(), require_token))
         .with_state(agent);
     api.merge(files::router())
@@ -110,6 +111,13 @@ async fn diagnose(
     Query(query): Query<WhyQuery>,
 ) -> Result<impl IntoResponse, Failure> {
     Ok(Json(agent.diagnose(&query).await?))
+}
+
+async fn list_releases(
+    State(agent): State<NodeClient>,
+    Path(project): Path<String>,
+) -> Result<impl IntoResponse, Failure> {
+    Ok(Json(agent.deployments().releases(&project).await?))
 }
 
 async fn read_logs(

@@ -1,14 +1,14 @@
 // One service with its instances and revisions.
 
 import { h } from "../dom.js";
-import { byOrder, sortKey, time } from "../format.js";
+import { byOrder, sortKey } from "../format.js";
 import { statusOfServing } from "../model.js";
-import { withQuery } from "../routes.js";
+import { path, withQuery } from "../routes.js";
 import { badge, button, itemHeader, link, mono, row, section, table } from "../widgets.js";
+import { revisionTable } from "./history.js";
 
-/** @import { Children, View } from "../dom.js" */
-/** @import { Revision } from "../messages.d.ts" */
-/** @import { Model, Service, Status } from "../model.js" */
+/** @import { Children } from "../dom.js" */
+/** @import { Model, Service } from "../model.js" */
 /** @import { Problem } from "../problems.js" */
 
 /**
@@ -47,32 +47,11 @@ export function serviceView(service, model, problems) {
   });
   const progress = application?.deploy?.kind === "deploy" ? `, ${application.deploy.replaced} of ${application.deploy.total} replaced` : "";
   const trace = providers.length > 0 && button(withQuery("/why", { to: service.name }), "Trace a connection");
+  const releases = application?.project && application.history && button(path("projects", application.project), "Project history");
   return [
-    itemHeader(["Services", "/services"], service, problems, trace),
+    itemHeader(["Services", "/services"], service, problems, releases, trace),
     application && section(`${application.running} of ${application.expected} containers running${progress}`, containers),
     providers.length > 0 && section("Instances", instances),
-    application?.history && section("History", historyTable(application.history, model)),
+    application?.history && section("History", revisionTable(application.history, model)),
   ];
-}
-
-/**
- * @param {Revision[]} history The current revision is first.
- * @param {Model} model
- * @returns {View}
- */
-function historyTable(history, model) {
-  /** @type {Status} */
-  const status = { level: "ok", label: "current" };
-  const revisions = history.map((it) => ({ ...it, status }));
-  return table(["Revision", "Deployed", "From node", "Image", "Image id"], revisions, (it) => {
-    const node = model.nodeAt.get(it.node);
-    return [
-      String(it.number),
-      [it.number, " ", it === revisions[0] && h("span", { class: "tag" }, status.label)],
-      time(1000 * it.deployed_at),
-      node ? link(node) : it.node,
-      it.image,
-      mono(it.image_id.replace("sha256:", "").slice(0, 12)),
-    ];
-  });
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use arpanet_test_support::browser::{Browser, ENTER, TAB};
 use serde_json::json;
 
-use crate::simulated_agent::{SimulatedAgent, container_events};
+use crate::simulated_agent::{SimulatedAgent, container_events, release};
 
 fn open(nodes: usize) -> (SimulatedAgent, Browser) {
     let (agent, browser) = (SimulatedAgent::start(nodes), Browser::start());
@@ -112,6 +112,35 @@ fn a_service_shows_its_history_and_a_missing_replica_without_a_node() {
 
 #[arpanet_live::needs(browser)]
 #[test]
+fn a_service_leads_to_the_history_of_its_project_which_follows_a_rollback() {
+    let (agent, browser) = open(2);
+    let mut revision = release(1)["services"][0]["revision"].take();
+    revision["has_failed"] = true.into();
+    let service = json!({"name": "shop/web", "project": "shop", "running": 0, "expected": 0, "containers": [], "history": [revision]});
+    agent.send(json!({"type": "application", "removed": false, "service": service}));
+    browser.click("nav a[href='/services']");
+    browser.click("a[href='/services/shop%2Fweb']");
+    let changes = "image web:1 → web:2; variables <b>MODE</b>, URL; file /run/secrets/password";
+    browser.expect("tbody", &["1 current deploy failed", changes]);
+
+    browser.click("a[href='/projects/shop']");
+    let row = format!(
+        "node2 <i>spring</i> shop/app: removed shop/web: {changes} shop/worker: added with image web:2"
+    );
+    browser.expect("tbody", &["1 current", &row]);
+    browser.expect_count("tbody a[href^='/services']", 1);
+
+    let mut rollback = release(3);
+    rollback["rollback_to"] = 1.into();
+    *agent.shared.releases.lock().unwrap() = vec![rollback, release(2), release(1)];
+    browser.expect("tbody", &["3 current rollback to 1"]);
+    browser.expect_count("tbody .tag", 2);
+    browser.visit("/projects/a%20b");
+    browser.expect("main", &["is not the name of a project"]);
+}
+
+#[arpanet_live::needs(browser)]
+#[test]
 fn an_agent_that_hangs_or_a_server_that_ends_is_shown() {
     let (agent, browser) = open(2);
     agent.shared.hangs.store(true, Ordering::Relaxed);
@@ -170,6 +199,7 @@ fn all_views_fit_a_phone_in_both_themes() {
         "/nodes/0.2",
         "/containers/0.1/app0-1",
         "/services/app0",
+        "/projects/shop",
         "/networks/net0",
         "/services/%FF",
     ];

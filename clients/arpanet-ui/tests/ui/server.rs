@@ -4,7 +4,12 @@ use reqwest::{Method, RequestBuilder, Response};
 
 use crate::simulated_agent::{SECRET, SimulatedAgent};
 
-const DATA_PATHS: [&str; 3] = ["/api/feed", "/api/why?from=a&to=b", "/api/logs/0.1/web"];
+const DATA_PATHS: [&str; 4] = [
+    "/api/feed",
+    "/api/why?from=a&to=b",
+    "/api/logs/0.1/web",
+    "/api/releases/shop",
+];
 
 fn token(agent: &SimulatedAgent) -> &str {
     agent.url.split_once("#token=").unwrap().1
@@ -50,6 +55,7 @@ fn only_its_own_requests_with_the_token_reach_the_agent() {
         ("/api/tokens", 404),
         ("/page/messages.d.ts", 404),
         ("/api/logs/0.1/..%2F..%2F..%2Ftokens%3F", 400),
+        ("/api/releases/shop%2Fweb", 400),
         ("/api/logs/..%2Ftokens%3F/web", 400),
     ] {
         assert_eq!(

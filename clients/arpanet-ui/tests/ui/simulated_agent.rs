@@ -39,6 +39,8 @@ pub(crate) struct Shared {
     failing: Mutex<BTreeMap<String, Value>>,
     /// The method and the path of each request so far.
     pub(crate) requests: Mutex<Vec<String>>,
+    /// The history of each project.
+    pub(crate) releases: Mutex<Vec<Value>>,
     /// Whether new requests get no response.
     pub(crate) hangs: AtomicBool,
 }
@@ -51,6 +53,7 @@ impl SimulatedAgent {
             events: broadcast::channel(1 << 14).0,
             failing: Mutex::default(),
             requests: Mutex::default(),
+            releases: Mutex::new(vec![release(1)]),
             hangs: AtomicBool::new(false),
         });
         let url = runtime.block_on(async {
@@ -106,6 +109,22 @@ fn network(number: usize) -> Value {
     json!({"name": format!("net{number}"), "net": format!("10.{}.0.0/16", number + 1)})
 }
 
+/// Returns a release with each kind of change.
+pub(crate) fn release(number: u64) -> Value {
+    let revision = json!({
+        "number": number, "image": "web:2", "image_id": "sha256:0123456789abcdef", "deployed_at": 1, "node": "0.1", "has_data": false,
+        "changes": {"earlier_image": "web:1", "variables": ["<b>MODE</b>", "URL"], "files": ["/run/secrets/password"], "omitted": 0},
+    });
+    let services = [
+        ("app", "removed"),
+        ("db", "unchanged"),
+        ("web", "changed"),
+        ("worker", "added"),
+    ];
+    let services = services.map(|(name, change)| json!({"name": format!("shop/{name}"), "change": change, "revision": revision}));
+    json!({"number": number, "name": "<i>spring</i>", "deployed_at": 1, "node": "0.2", "services": services})
+}
+
 /// Returns the events of a container, its health and its service instance.
 pub(crate) fn container_events(number: usize, is_passing: bool) -> [Value; 3] {
     let (node, group) = (address(number / CONTAINERS_PER_NODE), number % SERVICES);
@@ -157,6 +176,7 @@ async fn respond(State(shared): State<Arc<Shared>>, request: Request) -> Respons
             .collect(),
         "/v1/family-mismatch" => Value::Null,
         _ if path.ends_with("/logs") => return logs(),
+        _ if path.ends_with("/history") => json!(*shared.releases.lock().unwrap()),
         _ => json!([]),
     })
     .into_response()

@@ -40,7 +40,7 @@ use crate::services::replacement::sockets::{self, ListListeners};
 use crate::services::replacement::withdrawal::{self, Withdraw};
 use crate::services::revisions::custody::{self, CheckCustody, GetTemplate, StoreTemplate};
 use crate::services::revisions::logs::{self, ReadPastLogs};
-use crate::services::revisions::recorder::{self, RecordService};
+use crate::services::revisions::recorder::{self, RecordFailure, RecordService};
 use crate::services::successor::{Receive, Successor};
 use crate::services::workloads::{self, Spread};
 use crate::services::{Services, removals, revisions, spares};
@@ -131,6 +131,7 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
         RecordService(RecordService { service }) => site.complete(async move { recorder::record(&own_services, &ServiceId::from_name(&service)).await }).await?,
         StoreTemplate(StoreTemplate { template }) => custody::store_here(site, &template).await?,
         GetTemplate(GetTemplate { digest }) => store::read(site, Stored::Template, &digest).await?,
+        RecordFailure(RecordFailure { container }) => recorder::record_failure(services, &container).await?,
         CheckCustody(_) => inventories.major_changes.send_replace(()),
         ReadPastLogs(request) => logs::read(site, request).await,
         RollBack(request) => rollback::on_request(own_services, request).await,

@@ -44,6 +44,9 @@ const STATUSES: [(Fault, u16); 9] = [
 ];
 
 impl Fault {
+    /// A container has not become ready after its restart. Earlier releases pass this status on unchanged.
+    pub const NOT_READY: Self = Self::Other(424);
+
     pub fn from_status(status: u16) -> Self {
         let row = STATUSES.into_iter().find(|(_, own)| *own == status);
         row.map_or(Self::Other(status), |(fault, _)| fault)
@@ -146,7 +149,10 @@ impl<T> Optional<T> for Result<T> {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.hint {
-            Some(hint) => write!(f, "{}; hint: {hint}", self.message),
+            Some(hint) => match self.message.split_once('\n') {
+                Some((sentence, log)) => write!(f, "{sentence}; hint: {hint}\n{log}"),
+                None => write!(f, "{}; hint: {hint}", self.message),
+            },
             None => f.write_str(&self.message),
         }
     }
@@ -177,6 +183,7 @@ impl From<Error> for arpanet_core::Error {
             Fault::Unavailable => ErrorKind::Unavailable,
             Fault::DiskFull => ErrorKind::Exhausted,
             Fault::RolledBack => ErrorKind::RolledBack,
+            Fault::NOT_READY => ErrorKind::NotReady,
             _ => ErrorKind::Internal,
         };
         match source.hint {

@@ -136,7 +136,7 @@ impl Rollout {
     /// After a power cut, such a container can start although this call has failed.
     pub(super) async fn announce_start_on_data(&self, created: &[Created]) -> Result<bool> {
         let desired = self.desired();
-        let is_due = self.revision.has_data
+        let is_due = self.revision.has_exclusive_data()
             && !created.is_empty()
             && desired.is_applied() == self.is_applied()
             && (desired.current()).is_some_and(|current| current.id != self.revision.id);

@@ -27,7 +27,7 @@ use crate::model::{
 };
 use crate::services::creation::{self, Created};
 use crate::services::replacement::driver::Driver;
-use crate::services::replacement::{groups, listing, members, readiness, sidecars};
+use crate::services::replacement::{groups, listing, members, monitor, readiness, sidecars};
 use crate::services::revisions::{Template, recorder};
 use crate::services::{Services, ports, start, workloads};
 use crate::transport::{Engine, Lease, OpenCall, RETRY_INTERVAL};
@@ -182,6 +182,7 @@ impl Rollout {
             Err(error) => {
                 if is_in_history && error.kind() == ErrorKind::RolledBack {
                     self.undo_start_on_data(&created).await;
+                    self.acknowledge(&Ok(())).await;
                 }
                 return Err(self.give_up(error).await);
             }
@@ -203,7 +204,16 @@ impl Rollout {
         drop(driver);
         let unconfirmed = members.iter().filter(is_unconfirmed);
         let confirmations = Vec::from_iter(unconfirmed.map(|member| self.confirm(member)));
-        let confirmed = Result::from_iter(join_all(confirmations).await);
+        let mut confirmed = Result::from_iter(join_all(confirmations).await);
+        if confirmed.is_ok() {
+            let on_data = created.iter().filter(|new| new.plan.order().is_on_data());
+            let keys = Vec::from_iter(on_data.map(|new| &*new.plan.placed.key));
+            confirmed = monitor::watch(&self.services.site, &keys)
+                .await
+                .map_err(|crash| {
+                    Error::new(ErrorKind::NotReady, crash.description).with_hint(monitor::DATA_HINT)
+                });
+        }
         self.acknowledge(&confirmed).await;
         confirmed?;
         let completed = Box::pin(workloads::complete_service(inventories, &self.service)).await;
@@ -335,8 +345,7 @@ impl Rollout {
         if !member.is_running {
             self.report(ApplyStage::Starting, &member.replica, member.node);
         }
-        let hint = "it stays, because a rollback cannot undo what it has written; correct the cause, or apply another version";
-        require_ready(inventories, engine, member, hint).await
+        require_ready(inventories, engine, member, monitor::DATA_HINT).await
     }
 }
 

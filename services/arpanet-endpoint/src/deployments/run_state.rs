@@ -15,6 +15,7 @@ use crate::model::{Intent, Member, Place, RunState, ServiceId};
 use crate::services::Services;
 use crate::services::relocation::failover;
 use crate::services::replacement::driver::Driver;
+use crate::services::replacement::rolling_restart::is_working;
 use crate::services::start::Inspected;
 use crate::transport::{ClusterLock, Engine, Parameters, Verb};
 
@@ -113,7 +114,10 @@ impl Call<'_> {
     }
 
     async fn restart_all(&self, replicas: &[Member], applied: &mut Applied) -> Result<()> {
-        let inventories = &self.services.inventories;
+        let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
+        // A broken replica is first, so that a repeated call does not break a further one.
+        let mut replicas = Vec::from_iter(replicas);
+        replicas.sort_by_key(|member| is_working(&nodes, &member.id));
         for member in replicas {
             let nodes = self.services.site.nodes();
             let engine = nodes.live_engine(member.node)?;

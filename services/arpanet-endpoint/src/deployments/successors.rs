@@ -99,6 +99,7 @@ impl Rollout {
             ContainerRequest::new(&temporary_name(id, replica), settings, parameters)?;
         request.predecessor = Some(format!("{id:.12}"));
         request.image_id.clone_from(&self.image.latest.id);
+        request.is_restored = self.revision.number > 0;
         (request.shown_image, request.caller) = (shown_image, Some(self.call.caller.clone()));
         request.sidecars = sidecars.iter().map(|_| labels::new_key()).collect();
         if let Some(old) = predecessor.filter(|_| !sidecars.is_empty()) {

@@ -39,13 +39,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use self::relocation::transfer::source;
+use self::replacement::rolling_restart;
 use crate::decisions::placed::Creation;
 use crate::docker::ContainerIdBuf;
 use crate::files::copies::Copies;
 use crate::images::ImageCatalog;
 use crate::inventory::Inventories;
 use crate::model::Dependencies;
-use crate::transport::Site;
+use crate::transport::{Recent, Site};
 
 /// The services of the cluster, as one node operates them. Each function of this layer takes only the part that it needs.
 #[derive(Debug)]
@@ -62,6 +63,8 @@ pub(crate) struct Services {
     owners: parking_lot::Mutex<BTreeMap<ContainerIdBuf, ContainerIdBuf>>,
     pub(crate) aside: aside::Registry,
     pub(crate) holdings: revisions::custody::Holdings,
+    /// The result of the last restart that a client of this node has requested, by the name of its service or group.
+    failed_restarts: Recent<String, Option<rolling_restart::FailedRestart>>,
     /// A start that prefers addresses holds this exclusively, until its container has them.
     starts: Arc<tokio::sync::RwLock<()>>,
 }
@@ -82,6 +85,7 @@ impl Services {
             owners: Default::default(),
             aside: Default::default(),
             holdings: Default::default(),
+            failed_restarts: Recent::new(rolling_restart::FAILURE_TIME),
             starts: Arc::default(),
         });
         source::resume(&services.inventories).await;

@@ -92,6 +92,8 @@ pub(crate) enum LocalLock<'a> {
     Retirement(&'a ContainerId),
     /// The container with this id is withdrawn while a task has a reference to the mutex. No task locks it.
     Withdrawal(&'a ContainerId),
+    /// A client of this node restarts a container of this service or group.
+    Restart(&'a str),
     /// A task starts a container with this port of its home node.
     Port(PublicPort),
     /// A task restores or removes the container with this key.

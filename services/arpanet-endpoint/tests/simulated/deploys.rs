@@ -418,8 +418,12 @@ async fn invalid_labels_are_refused_with_their_cause() {
         json!({"EndpointsConfig": {"shop_default": {"IPAMConfig": {"IPv4Address": "10.1.0.9"}}}});
     for (service, cause) in [
         (
-            first(Service::with_volume("db")),
-            "both would use the volume shop_db",
+            web("1").label("arpanet.update.monitor", "11m"),
+            "from 100ms to 10m",
+        ),
+        (
+            web("1").label("arpanet.update.monitor", "soon"),
+            "not a valid value of arpanet.update.monitor",
         ),
         (
             first(Service::with_anonymous_volume("db")),

@@ -5,7 +5,7 @@ use crate::cluster::{SimulatedCluster, wait};
 use crate::files::in_project;
 
 /// The labels of `docs/reference/labels.md` that need no other one, each with two values.
-const LABELS: [(&str, &str, &str); 24] = [
+const LABELS: [(&str, &str, &str); 26] = [
     ("ip", "10.2.0.9/24", "10.2.0.10/24"),
     ("plugin", "241", "242"),
     ("net", "10.2.0.0/24", "10.3.0.0/24"),
@@ -25,6 +25,8 @@ const LABELS: [(&str, &str, &str); 24] = [
     ("disposable", "true", "false"),
     ("update", "stop-first", "start-first"),
     ("update.timeout", "1m", "2m"),
+    ("update.monitor", "1s", "2s"),
+    ("shareable", "true", "false"),
     ("failover", "true", "false"),
     ("group", "one", "two"),
     ("mode", "replicated", "global"),

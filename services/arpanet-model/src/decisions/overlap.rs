@@ -18,6 +18,8 @@ use crate::model::{
     policy, routing_version,
 };
 
+const SHAREABLE_HINT: &str = "use stop-first; or add the label arpanet.shareable=true if two versions may use that data at once, as for uploads";
+
 /// Everything of a container that its successor could collide with.
 #[derive(Debug)]
 pub struct Footprint<'a> {
@@ -106,15 +108,26 @@ impl Succession {
         let prefers_overlap =
             requested_order(labels).unwrap_or(replicas > 1 || serves_clients(survey));
         let replaced = ports.replaced.filter(|old| old.is_running);
-        let port_conflict = port_conflict(survey).or_else(|| unshared_ports(replaced?));
-        if survey.request.is_from_api() {
-            let starts_first = may_overlap && prefers_overlap && port_conflict.is_none();
-            return Ok(Self::of_apply(survey, &members, starts_first));
-        }
         let is_same_version = |other: &&ContainerSummary| {
             let is_same = |name| other.labels().get(name) == labels.get(name);
-            is_same(labels::CONFIG_HASH) && is_same(labels::IMAGE)
+            is_same(labels::CONFIG_HASH) && is_same(labels::IMAGE) && is_same(label::REVISION)
         };
+        let unshared = unshared_data(survey, &members).filter(|_| may_overlap);
+        if let (Some(cause), [only]) = (&unshared, &*serving)
+            && members.iter().all(|other| other.replica() == only.name)
+            && (only.name == name || !is_same_version(only))
+            && !survey.request.is_restored
+        {
+            return Err(refusal(name, cause).with_hint(SHAREABLE_HINT));
+        }
+        let obstacle = (unshared.filter(|_| replicas > 0))
+            .or_else(|| release_obstacle(survey))
+            .or_else(|| port_conflict(survey))
+            .or_else(|| unshared_ports(replaced?));
+        if survey.request.is_from_api() {
+            let starts_first = may_overlap && prefers_overlap && obstacle.is_none();
+            return Ok(Self::of_apply(survey, &members, starts_first));
+        }
         let has_predecessor = serving.iter().any(|other| other.name == name);
         // A proxy would send requests to a further replica before that listens.
         let is_routed = routing_version(labels).is_some() && !serving.is_empty();
@@ -134,13 +147,11 @@ impl Succession {
                 ..Self::in_turn(survey, number)
             });
         }
-        let outdated = (survey.nodes.iter()).find(|node| node.is(|info| !info.replaces_containers));
-        let cause =
-            outdated.map(|node| format!("{} has an earlier version of arpanet2", node.name));
-        if let Some(cause) = cause
-            .or(port_conflict)
-            .or_else(|| serving.into_iter().find_map(obstacle_of_earlier))
-        {
+        if let Some(cause) = obstacle.or_else(|| {
+            serving
+                .iter()
+                .find_map(|old| obstacle_of_earlier(survey, old))
+        }) {
             let warning = has_predecessor
                 .then(|| format!("stops before its successor starts, because {cause}"));
             return Ok(Self {
@@ -149,6 +160,7 @@ impl Succession {
             });
         }
         let order = match has_predecessor {
+            _ if has_exclusive_data(survey) => Order::DeployOnSharedData,
             true => Order::Deploy,
             false => Order::DeployAdded,
         };
@@ -168,15 +180,13 @@ impl Succession {
         let Some(old) = predecessor.filter(serves).filter(|_| request.is_in_group()) else {
             return Self::default();
         };
-        let outdated = (survey.nodes.iter())
-            .find(|node| node.is(|info| info.capability() < Capability::KEEPERS));
-        let cause =
-            outdated.map(|node| format!("{} has an earlier version of arpanet2", node.name));
+        let cause = outdated_node(survey, |info| info.capability() < Capability::KEEPERS);
         let cause = cause.or_else(|| name_obstacle(request.shown_name()));
-        let order = match survey.data().is_empty() && old.data().is_empty() {
-            true => Order::DeployStopFirst,
-            false => Order::DeployOnData,
-        };
+        let order =
+            match is_shareable(survey) || (survey.data().is_empty() && old.data().is_empty()) {
+                true => Order::DeployStopFirst,
+                false => Order::DeployOnData,
+            };
         Self {
             generation: cause.is_none().then_some(Generation { number, order }),
             warning: cause.map(|cause| {
@@ -205,10 +215,14 @@ impl Succession {
             .iter()
             .filter(|member| member.place() != Place::Temporary);
         let mut serving = earlier.clone().filter(|member| member.is_serving());
-        let has_obstacle = serving.any(|member| obstacle_of_earlier(member).is_some());
+        let is_serving = serving.clone().next().is_some();
+        let starts_first =
+            starts_first && serving.all(|old| obstacle_of_earlier(survey, old).is_none());
+        let is_on_data = has_exclusive_data(survey);
         let order = match survey.predecessor {
-            _ if !survey.data().is_empty() => Order::DeployOnData,
-            _ if !starts_first || has_obstacle => Order::DeployStopFirst,
+            _ if is_on_data && starts_first && is_serving => Order::DeployOnSharedData,
+            _ if is_on_data => Order::DeployOnData,
+            _ if !starts_first => Order::DeployStopFirst,
             Some(_) => Order::Deploy,
             None => Order::DeployAdded,
         };
@@ -224,7 +238,12 @@ impl Succession {
 fn may_overlap(survey: &Survey, ports: &Publication<'_>) -> Result<bool> {
     let request = &survey.request;
     let (name, labels) = (request.shown_name(), request.labels());
-    let data = survey.data();
+    let is_requested = policy::starts_first(labels) == Ok(Some(true));
+    let mut data = survey.data();
+    // Replicas can share all data but anonymous volumes. Only the existing containers show whether they do.
+    data.retain(|data| {
+        !is_shareable(survey) && (!is_requested || data.kind == DataKind::Anonymous)
+    });
     let footprint = Footprint {
         name,
         settings: &request.settings,
@@ -233,18 +252,58 @@ fn may_overlap(survey: &Survey, ports: &Publication<'_>) -> Result<bool> {
         has_cluster_network: !survey.cluster_networks.is_empty(),
         exclusive_port: ports.engine_feature.as_deref(),
     };
-    let collision = footprint.collision();
-    let is_requested = policy::starts_first(labels) == Ok(Some(true));
-    let Some(cause) = collision.as_ref().filter(|_| is_requested) else {
-        return Ok(collision.is_none());
-    };
+    match footprint.collision() {
+        Some(cause) if is_requested => {
+            Err(refusal(name, &cause).with_hint(match data.is_empty() {
+                true => format!("remove the label, or use {}", policy::STOP_FIRST),
+                false => DISPOSABLE_HINT.to_owned(),
+            }))
+        }
+        collision => Ok(collision.is_none()),
+    }
+}
+
+fn refusal(name: &str, cause: &str) -> Error {
     let (label, order) = (label::UPDATE, policy::START_FIRST);
-    let error = Error::invalid(format!(
+    Error::invalid(format!(
         "{name} cannot run beside its successor, as {label}={order} requests, because {cause}"
-    ));
-    Err(match data.first().map(|data| data.kind) {
-        Some(DataKind::Anonymous) => error.with_hint(DISPOSABLE_HINT),
-        _ => error.with_hint(format!("remove the label, or use {}", policy::STOP_FIRST)),
+    ))
+}
+
+fn is_shareable(survey: &Survey) -> bool {
+    policy::is_shareable(survey.request.labels()) == Ok(true)
+}
+
+fn has_exclusive_data(survey: &Survey) -> bool {
+    !is_shareable(survey) && !survey.data().is_empty()
+}
+
+/// Returns a clause about data of the new container that is neither declared shareable, nor used by several replicas already.
+fn unshared_data(survey: &Survey, members: &[&ContainerSummary]) -> Option<String> {
+    // Compose removes a crashed replica as soon as it has created the successor, which then counts in its place.
+    let replicas = members.iter().filter(|member| {
+        !member.is_unstarted()
+            || member.generation().unwrap_or_default().order == Order::DeployOnSharedData
+    });
+    let is_unshared = |data: &Data| {
+        let users = replicas.clone().filter(|own| own.all_data().contains(data));
+        !is_shareable(survey) && BTreeSet::from_iter(users.map(|own| own.replica())).len() < 2
+    };
+    let data = survey.data().into_iter().find(is_unshared)?;
+    Some(format!("both would use {data}"))
+}
+
+/// Returns a clause about the first node whose release is too early.
+fn outdated_node(survey: &Survey, is_earlier: impl Fn(&EngineInfo) -> bool) -> Option<String> {
+    let node = survey.nodes.iter().find(|node| node.is(&is_earlier))?;
+    Some(format!("{} has an earlier version of arpanet2", node.name))
+}
+
+/// Any node can continue a deploy. Version 0.1.5 would start the predecessors again on data that is not declared shareable.
+fn release_obstacle(survey: &Survey) -> Option<String> {
+    let is_on_data = has_exclusive_data(survey);
+    outdated_node(survey, |info| {
+        !info.replaces_containers || (is_on_data && info.capability() < Capability::INTENTS)
     })
 }
 
@@ -277,8 +336,7 @@ fn fixed_ports(labels: Labels<'_>) -> BTreeSet<PublicPort> {
 
 /// Returns why a container cannot share a port with its predecessor. Version 0.1.4 allows that only within one `arpanet.service` and one network.
 fn port_conflict(survey: &Survey) -> Option<String> {
-    let is_earlier = |info: &EngineInfo| info.capability() < Capability::CONFINEMENT;
-    let outdated = survey.nodes.iter().find(|node| node.is(is_earlier))?;
+    let outdated = outdated_node(survey, |info| info.capability() < Capability::CONFINEMENT)?;
     let (request, (_, old)) = (&survey.request, survey.live_predecessor()?);
     let port = *(&fixed_ports(old.labels()) & &request.ports.fixed()).first()?;
     let (earlier, networks) = (old.settings().networks(), &request.dependencies.networks);
@@ -293,15 +351,16 @@ fn port_conflict(survey: &Survey) -> Option<String> {
         return None;
     };
     Some(format!(
-        "{} has an earlier version of arpanet2, in which the two cannot share the port {port} after a change of {change}",
-        outdated.name
+        "{outdated}, in which the two cannot share the port {port} after a change of {change}"
     ))
 }
 
 /// Returns why a running container cannot stay beside one of a later version.
-fn obstacle_of_earlier(earlier: &ContainerSummary) -> Option<String> {
+fn obstacle_of_earlier(survey: &Survey, earlier: &ContainerSummary) -> Option<String> {
     let name = &earlier.name;
-    match &earlier.data {
+    let is_shared =
+        is_shareable(survey) || (has_exclusive_data(survey) && earlier.all_data() == survey.data());
+    match earlier.data.as_ref().filter(|_| !is_shared) {
         Some(data) => Some(format!("{name} uses {data}")),
         None if earlier.workload().serves_own_host() => {
             Some(format!("{name} runs once on each host"))

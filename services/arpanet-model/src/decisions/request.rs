@@ -28,6 +28,8 @@ pub struct ContainerRequest {
     /// The name that clients see for its image, if the settings have another one.
     pub shown_image: Option<String>,
     pub caller: Option<Caller>,
+    /// Whether its settings come from the history, so that its client cannot correct them.
+    pub is_restored: bool,
     /// The keys of the sidecars that start with it.
     pub sidecars: Vec<ContainerKeyBuf>,
     /// Empty outside of a project.
@@ -52,6 +54,7 @@ impl ContainerRequest {
             replaces: Vec::new(),
             shown_image: None,
             caller: None,
+            is_restored: false,
             sidecars: Vec::new(),
             image_id: labels.get(labels::IMAGE).to_owned(),
             project: labels.get(labels::PROJECT).trim().to_owned(),

@@ -162,6 +162,36 @@ impl<'a> Situation<'a> {
         }
     }
 
+    /// Returns the keys of the new containers that must be watched before this step, because it ends the chance of their rollback.
+    pub fn monitored(&self, step: Option<Step<'_>>) -> Vec<&'a ContainerKey> {
+        let is_end = step.is_none_or(|(_, action)| action == Action::Remove)
+            && self
+                .in_place(Place::Next)
+                .chain(self.in_place(Place::Failed))
+                .next()
+                .is_none();
+        let is_new = |own: &&Member| {
+            self.is_requested(own) || self.in_place(Place::Old).any(|old| own.succeeds(old))
+        };
+        let new = self.in_place(Place::Current).filter(is_new);
+        let latest = new
+            .map(|own| own.generation.number)
+            .max()
+            .filter(|_| is_end);
+        let watched = self.in_place(Place::Current).filter(|own| {
+            let Generation { number, order } = own.generation;
+            own.is_monitored && Some(number) == latest && !order.is_move() && !order.is_on_data()
+        });
+        watched.map(|own| &*own.key).collect()
+    }
+
+    /// Whether a successor has started beside the single replica of its service, whose program has never run twice before.
+    pub fn was_second_instance(&self, successor: &Member) -> bool {
+        successor.generation.order == Order::Deploy
+            && successor.has_started
+            && self.replicas().len() == 1
+    }
+
     fn replicas(&self) -> Vec<Replica<'a>> {
         let mut by_name = BTreeMap::<&ContainerName, Vec<&Member>>::new();
         let members = self.members.iter();
@@ -209,7 +239,9 @@ impl<'a> Situation<'a> {
             let has_predecessor = |old: &&Member| old.place == Place::Old && current.succeeds(old);
             let is_on_trial =
                 replica.successor().is_none() && replica.members.iter().any(has_predecessor);
-            (current.is_broken && is_on_trial).then_some(current)
+            let has_failed_monitor = self.verdict(current) == Some(false)
+                && self.monitored(None).contains(&&*current.key);
+            ((current.is_broken && is_on_trial) || has_failed_monitor).then_some(current)
         });
         let successors = replicas.iter().filter_map(Replica::successor);
         let broken = broken.chain(successors.filter(|next| self.verdict(next) == Some(false)));
@@ -309,13 +341,19 @@ impl<'a> Situation<'a> {
     /// Returns the step that gives the name back to the predecessor of a failed generation.
     fn restore(&self, replica: &Replica<'a>, generation: u64) -> Option<Step<'a>> {
         let current = replica.find(Place::Current);
-        if current.is_some_and(|current| current.generation.number != generation) {
+        let is_on_shared_data = self
+            .in_place(Place::Failed)
+            .any(|failed| failed.generation.order == Order::DeployOnSharedData);
+        if current
+            .is_some_and(|current| current.generation.number != generation || is_on_shared_data)
+        {
             return None;
         }
         let is_earlier =
             |other: &&&Member| other.generation.number < generation && other.place != Place::Failed;
         let earlier = *replica.members.iter().rfind(is_earlier)?;
-        let should_run = current.is_none_or(|current| current.is_running || current.is_broken);
+        let should_run = !is_on_shared_data
+            && current.is_none_or(|current| current.is_running || current.is_broken);
         match (earlier.place, self.verdict(earlier)) {
             // The predecessor has not become ready, but the later version is serving, so the later
             // version keeps the name.

@@ -71,6 +71,11 @@ impl Container {
         data_of(&self.mounts(), self.labels())
     }
 
+    /// Whether its labels permit other revisions on its data.
+    pub fn is_shareable(&self) -> bool {
+        policy::is_shareable(self.labels()) == Ok(true)
+    }
+
     /// Returns the mounts of the volumes that are its data.
     pub fn data_volumes(&self) -> Vec<Mount> {
         let mut mounts = self.mounts();

@@ -2,7 +2,7 @@
 
 use arpanet_core::application::ServingState;
 use arpanet_core::conventions::Suffix;
-use arpanet_core::{AppAddr, NodeAddr};
+use arpanet_core::{AppAddr, NodeAddr, label};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -24,6 +24,8 @@ pub enum Order {
     DeployStopFirst,
     /// The same for a container with data. After its start, it is never rolled back, because it can have converted that data.
     DeployOnData,
+    /// It starts first, on data that the replicas share. After a failure, the remaining predecessors keep serving, but no stopped one returns.
+    DeployOnSharedData,
     MoveStartFirst,
     MoveStopFirst,
     /// Neither container runs.
@@ -39,6 +41,11 @@ impl Order {
             self,
             Self::MoveStartFirst | Self::MoveStopFirst | Self::MoveStopped | Self::Failover
         )
+    }
+
+    /// Whether the container might convert its data, so that its predecessor must not start again.
+    pub const fn is_on_data(self) -> bool {
+        matches!(self, Self::DeployOnData | Self::DeployOnSharedData)
     }
 
     /// Whether the container must not run beside a predecessor that its node can stop.
@@ -106,6 +113,8 @@ pub struct Member {
     pub has_sidecars: bool,
     /// See [`Labels::is_applied`].
     pub is_applied: bool,
+    /// Whether it has the label `arpanet.update.monitor`.
+    pub is_monitored: bool,
     pub workload: Workload,
     pub former_addresses: Vec<AppAddr>,
     pub has_started: bool,
@@ -153,6 +162,7 @@ impl Member {
             is_from_api: Caller::is_api(container.labels()) || container.labels().is_applied(),
             has_sidecars: container.labels().sidecars().next().is_some(),
             is_applied: container.labels().is_applied(),
+            is_monitored: container.labels().is_set(label::UPDATE_MONITOR),
             workload: container.workload(),
             former_addresses: addresses::of_label(container.labels()),
             has_started: container.is_running(),

@@ -63,7 +63,7 @@ impl<L: Link> Node<L> {
     }
 
     /// Whether the node has published that its engine has a property.
-    pub fn is(&self, property: fn(&EngineInfo) -> bool) -> bool {
+    pub fn is(&self, property: impl Fn(&EngineInfo) -> bool) -> bool {
         self.info().is_some_and(property)
     }
 

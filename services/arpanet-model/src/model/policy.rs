@@ -17,6 +17,8 @@ pub const ENGINE_SOCKET: &str = "engine";
 pub const IGNORE_HEALTH: &str = "ignore";
 /// The time for which a container with `arpanet.unhealthy=restart` can be unhealthy.
 const RESTART_DELAY: Duration = Duration::from_secs(60);
+/// Other changes of a service wait while its deploy watches it.
+const MAX_MONITOR_MINUTES: u64 = 10;
 const MAX_GROUP_CHARACTERS: usize = 63;
 
 /// Returns the meaning of a label's value, or `None` without a value. `values` has the meanings; the hint names the first value of each.
@@ -108,6 +110,19 @@ pub fn update_timeout(labels: Labels<'_>) -> Result<Option<Duration>> {
     Ok(parsed.transpose().map_err(|error| error.context(context))?)
 }
 
+/// Reads `arpanet.update.monitor`.
+pub fn monitor_time(labels: Labels<'_>) -> Result<Option<Duration>> {
+    let (name, text) = (label::UPDATE_MONITOR, labels.setting(label::UPDATE_MONITOR));
+    match label::parse_duration(text) {
+        _ if text.is_empty() => Ok(None),
+        Ok(time) if time <= Duration::from_secs(MAX_MONITOR_MINUTES * 60) => Ok(Some(time)),
+        _ => {
+            let hint = format!("use a duration from 100ms to {MAX_MONITOR_MINUTES}m, such as 30s");
+            Err(Error::invalid(format!("{text:?} is not a valid value of {name}")).with_hint(hint))
+        }
+    }
+}
+
 /// Reads `arpanet.unhealthy`. Returns the time after which an unhealthy container is restarted.
 pub fn restart_delay(labels: Labels<'_>) -> Result<Option<Duration>> {
     let (name, text) = (label::UNHEALTHY, labels.setting(label::UNHEALTHY));
@@ -146,6 +161,7 @@ pub fn validate(labels: Labels<'_>) -> Result<()> {
     is_disposable(labels)?;
     is_shareable(labels)?;
     update_timeout(labels)?;
+    monitor_time(labels)?;
     restart_delay(labels)?;
     validate_group(labels)?;
     fails_over(labels)?;

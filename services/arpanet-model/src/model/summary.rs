@@ -238,6 +238,13 @@ impl ContainerSummary {
         let has_same_number = !number.is_empty() && number == other.labels().get(labels::NUMBER);
         let mut paths = self.data_of_kind(DataKind::Path);
         let shares_path = paths.any(|path| other.has_data(DataKind::Path, path));
-        self.name == other.name || ((has_same_number || shares_path) && is_same_service())
+        // With a volume of a file server, a successor that starts first can be on another node.
+        let mut orders = [self, other]
+            .into_iter()
+            .filter_map(|own| Some(own.generation()?.order));
+        let is_handover = self.place() != other.place()
+            && orders.any(|order| !order.stops_first() && !order.is_move());
+        self.name == other.name
+            || (((has_same_number && !is_handover) || shares_path) && is_same_service())
     }
 }

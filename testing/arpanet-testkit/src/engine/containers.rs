@@ -434,6 +434,12 @@ impl EngineState {
         self.containers.get_mut(id).unwrap().restart_count = count + 1;
     }
 
+    /// Same as [`crash_once`](Self::crash_once), after a lack of memory. As in Docker, only an event shows that cause.
+    pub fn run_out_of_memory(&mut self, id: &str) {
+        self.emit_container("oom", id, None);
+        self.crash_once(id);
+    }
+
     /// Sets the result of a container's health check.
     pub fn set_unhealthy(&mut self, id: &str, is_unhealthy: bool) {
         let container = self.containers.get_mut(id).unwrap();

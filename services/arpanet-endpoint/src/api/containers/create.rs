@@ -90,7 +90,7 @@ async fn create_in_turn(
 async fn listeners_of(site: &Site, predecessor: &str) -> BTreeSet<u16> {
     let nodes = site.nodes();
     let is_server = |known: &&ContainerSummary| {
-        known.id.starts_with(predecessor) && known.is_running && known.data.is_none()
+        known.id.starts_with(predecessor) && known.is_running && !known.has_exclusive_data()
     };
     let found = nodes
         .iter()

@@ -27,13 +27,12 @@ use crate::files::{copies, uploads};
 use crate::inventory::{Deferred, Found, Inventories};
 use crate::model::{AnyContainer, Place, RunState};
 use crate::services::replacement::ending::End;
-use crate::services::replacement::groups;
 use crate::services::replacement::readiness::IsMarkedReady;
-use crate::services::start::Inspected;
+use crate::services::replacement::{groups, rolling_restart};
 use crate::services::workloads;
 use crate::transport::{
-    ClusterLock, Engine, Parameters, RETRY_INTERVAL, Reply, Request, Response, Site, Verb,
-    can_be_race, proxy, response,
+    ClusterLock, Engine, Parameters, RETRY_INTERVAL, Reply, Request, Response, Site, can_be_race,
+    proxy, response,
 };
 
 /// The actions that an engine accepts only with `POST`. The endpoint applies some of them itself.
@@ -225,11 +224,8 @@ async fn call_live(
 ) -> Result<Response> {
     let (site, inventories) = (&api.services.site, &api.services.inventories);
     let parameters = request.parameters();
-    let live = Inspected::new(inventories, engine, &container);
     let client = Client::of(&request);
-    if ["restart", "kill", "pause", "unpause"].contains(&action)
-        && container.workload().has_derived()
-    {
+    if ["kill", "pause", "unpause"].contains(&action) && container.workload().has_derived() {
         repeat_for_derived(inventories, &container, action, &request).await;
     }
     match action {
@@ -266,9 +262,10 @@ async fn call_live(
             deploy.await.map(|()| response::done())
         }
         "restart" => {
-            let restart = Box::pin(live.end_run(Verb::Restart, &parameters));
-            let change = inventories.with_run_state(&container, RunState::Running, restart);
-            Ok(change.await?.into_response())
+            let restart = rolling_restart::restart(&api.services, engine, &container, &parameters);
+            let restart =
+                inventories.with_run_state(&container, RunState::Running, Box::pin(restart));
+            restart.await.map(|()| response::done())
         }
         "exec" | "kill" => {
             // An engine refuses to kill a container that does not run.

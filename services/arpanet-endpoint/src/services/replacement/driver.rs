@@ -11,17 +11,20 @@ use tokio::time::{Instant, sleep};
 use super::launch::{LaunchPlan, Verdict};
 use super::listing::{self, Listing};
 use super::retirement::Retire;
-use super::{members, readiness};
+use super::{members, monitor, readiness};
 use crate::decisions::steps::{Action, Situation};
 use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKey};
-use crate::error::{Error, Fault, Result};
+use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Defect, Generation, Member, Order, Place, ServiceId};
 
+use crate::services::revisions::recorder::RecordFailure;
 use crate::transport::{ClusterLock, Engine, Lease, RETRY_INTERVAL, Site, outlast_prunes};
 
 /// Time for which a step that fails is repeated.
 const RETRY_TIME: Duration = Duration::from_secs(15);
+const STOP_FIRST_HINT: &str =
+    "if the program cannot run beside its old container, set the label arpanet.update=stop-first";
 
 /// Starts an inspected successor, and returns the containers of its service when it has its name and the traffic. The last one of a service also ends the deploy.
 ///
@@ -53,6 +56,7 @@ fn find_current<'a>(members: &'a [Member], key: &ContainerKey) -> Option<&'a Mem
 struct Failure {
     generation: u64,
     cause: String,
+    hint: Option<&'static str>,
 }
 
 /// Is called before each attempt of a step.
@@ -174,7 +178,10 @@ impl<'a> Driver<'a> {
             false => format!(", except for {names}, whose predecessor could not return"),
         };
         let message = format!("the new version of {service} was rolled back{exception}: {cause}");
-        Error::new(Fault::RolledBack, message)
+        Error {
+            hint: failure.hint.map(str::to_owned),
+            ..Error::new(Fault::RolledBack, message)
+        }
     }
 
     /// Lets a successor that a move or a failover has created under a temporary name replace its predecessor.
@@ -198,7 +205,7 @@ impl<'a> Driver<'a> {
     pub(super) async fn run(&mut self, requested: Option<&ContainerKey>) -> Result<Vec<Member>> {
         let (mut failing_since, mut is_thorough, mut has_inspected_all) = (None, false, false);
         self.listing.forget();
-        let inspected = self.inspected.take();
+        let (inspected, mut is_monitored) = (self.inspected.take(), false);
         if let Some(successor) = &inspected {
             self.listing
                 .trust_inventories(self.inventories, &self.service, successor);
@@ -219,6 +226,17 @@ impl<'a> Driver<'a> {
                 && self.listing.trusts_inventories()
                 && !situation.is_handover(successor, step)
             {
+                self.listing.forget();
+                continue;
+            }
+            if !is_monitored && let watched @ [_, ..] = &*situation.monitored(step) {
+                is_monitored = true;
+                if let Err(crash) = monitor::watch(self.site, watched).await
+                    && let Some(member) = find_current(&members, &crash.key)
+                {
+                    self.verdicts.insert(member.id.clone(), Err(String::new()));
+                    self.note_failure(member, crash.description, None);
+                }
                 self.listing.forget();
                 continue;
             }
@@ -287,6 +305,7 @@ impl<'a> Driver<'a> {
                 self.failure = Some(Failure {
                     generation: number,
                     cause: format!("{node} has become unreachable"),
+                    hint: None,
                 });
                 (member.place, member.is_running) = (Place::Failed, false);
             }
@@ -301,7 +320,7 @@ impl<'a> Driver<'a> {
         situation: Situation<'_>,
     ) -> Result<()> {
         if action == Action::Rename(Place::Failed) && !self.has_failed(member.generation.number) {
-            self.record_failure(engine, member).await;
+            self.record_failure(engine, member, situation).await;
         }
         let (nodes, mut steps) = (self.site.nodes(), vec![(engine, member)]);
         for companion in situation.companions((member, action)) {
@@ -353,26 +372,52 @@ impl<'a> Driver<'a> {
                 members::rename_all(engine, &renamings).await?;
             }
             Action::Retire => engine.ask(Retire::with(&member.id)).await?,
-            Action::Remove => members::remove(engine, &member.id).await?,
+            Action::Remove => {
+                // A call of the service API has added its revision before the start.
+                if member.place == Place::Failed
+                    && member.generation.order == Order::DeployOnSharedData
+                    && member.has_started
+                    && !member.is_from_api
+                {
+                    engine
+                        .ask(RecordFailure::with(&member.id))
+                        .await
+                        .unless(Fault::Conflict)?;
+                }
+                members::remove(engine, &member.id).await?;
+            }
         }
         Ok(None)
     }
 
-    async fn record_failure(&mut self, engine: &Engine, member: &Member) {
+    async fn record_failure(&mut self, engine: &Engine, member: &Member, situation: Situation<'_>) {
         let cause = match self.verdicts.get(&member.id) {
-            Some(Err(cause)) => cause.clone(),
+            Some(Err(cause)) => {
+                let log = readiness::last_lines(engine, &member.id).await;
+                format!("{} on {} {cause}{log}", member.replica, engine.name)
+            }
             _ => {
                 let defect = listing::find_defect(&self.site.nodes(), member).await;
-                let inspected = engine.inspect(&member.id).await.unwrap_or_default();
-                readiness::explain(defect.unwrap_or(Defect::Restarted), &inspected)
+                readiness::describe(engine, member, defect.unwrap_or(Defect::Restarted)).await
             }
         };
+        let hint = if readiness::has_run_out_of_memory(engine, &member.id).await {
+            Some("raise its memory limit, or free memory on its host")
+        } else {
+            situation
+                .was_second_instance(member)
+                .then_some(STOP_FIRST_HINT)
+        };
+        self.note_failure(member, cause, hint);
+    }
+
+    fn note_failure(&mut self, member: &Member, cause: String, hint: Option<&'static str>) {
         // The output of a container can have secrets.
         tracing::warn!(service = %self.service, container = member.replica.as_str(), "a new version has not become ready, and is rolled back");
-        let log = readiness::last_lines(engine, &member.id).await;
         self.failure = Some(Failure {
             generation: member.generation.number,
-            cause: format!("{} on {} {cause}{log}", member.replica, engine.name),
+            cause,
+            hint,
         });
     }
 

@@ -9,11 +9,11 @@ use arpanet_core::discovery::MemberState;
 use tokio::time::{Instant, sleep};
 
 use super::launch::Verdict;
-use super::{driver, members, readiness};
+use super::{driver, members, monitor, readiness};
 use crate::docker::{Container, ContainerId, ContainerName, ContainerNameBuf};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Order, Place};
+use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Member, Order, Place};
 use crate::transport::{ClusterLock, Lease, RETRY_INTERVAL};
 
 /// Works like [`driver::deploy`]. For a member of a group, it also waits for its turn, and until it is ready.
@@ -27,9 +27,8 @@ pub(crate) async fn deploy(
     precondition: impl Future<Output = Verdict>,
 ) -> Result<()> {
     let Some(group) = successor.labels().membership() else {
-        return driver::deploy(&inventories, node, &successor, precondition)
-            .await
-            .map(drop);
+        let members = driver::deploy(&inventories, node, &successor, precondition).await?;
+        return watch_on_data(&inventories, &successor, &members).await;
     };
     let _turn = (inventories.site.lock(ClusterLock::Group(group.to_owned()))).await?;
     let replace = async {
@@ -39,18 +38,35 @@ pub(crate) async fn deploy(
             wait_for_others(&inventories, group, is_own).await?;
         }
         let members = driver::deploy(&inventories, node, &successor, precondition).await?;
-        match members.iter().find(|member| member.key == successor.key()) {
-            Some(member) if order == Order::DeployOnData => {
-                confirm(&inventories, node, &member.id, &member.replica).await
-            }
-            _ => Ok(()),
+        let deployed = members.iter().find(|member| member.key == successor.key());
+        if let Some(member) = deployed.filter(|_| order == Order::DeployOnData) {
+            confirm(&inventories, node, &member.id, &member.replica).await?;
         }
+        watch_on_data(&inventories, &successor, &members).await
     };
     let result = replace.await;
     if result.is_err() {
         remove_waiting_successors(&inventories, group).await;
     }
     result
+}
+
+/// Watches the new containers of a finished deploy on data. The driver watches only those that it can roll back.
+async fn watch_on_data(
+    inventories: &Inventories,
+    successor: &Container,
+    members: &[Member],
+) -> Result<()> {
+    let is_finished = members.iter().all(|member| member.place != Place::Next);
+    let generation = successor
+        .generation()
+        .filter(|own| own.order.is_on_data() && is_finished);
+    let new = members
+        .iter()
+        .filter(|member| Some(member.generation) == generation);
+    let keys = Vec::from_iter(new.map(|member| &*member.key));
+    let watched = monitor::watch(&inventories.site, &keys).await;
+    watched.map_err(|crash| Error::conflict(crash.description).with_hint(monitor::DATA_HINT))
 }
 
 /// Returns when the caller may stop the members for which `is_own` is true. Returns `None` if none of them serves, because members that start

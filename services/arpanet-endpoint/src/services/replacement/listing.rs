@@ -9,9 +9,7 @@ use futures_util::future::join_all;
 use crate::decisions::steps::Action;
 use crate::error::Result;
 use crate::inventory::Inventories;
-use crate::model::{
-    AnyContainer, Capability, ContainerSummary, Defect, Member, Order, Place, ServiceId,
-};
+use crate::model::{AnyContainer, Capability, ContainerSummary, Defect, Member, Place, ServiceId};
 use crate::transport::{Node, Nodes, Selection};
 
 /// The containers of a service on each node, as its engine has listed them, and as the steps since then have changed them.
@@ -188,7 +186,7 @@ pub(crate) async fn list(inventories: &Inventories, service: &ServiceId) -> Resu
 /// Whether a container has a predecessor, and is rolled back if it breaks.
 pub(super) fn is_on_trial(member: &Member, members: &[Member]) -> bool {
     member.place == Place::Current
-        && member.generation.order != Order::DeployOnData
+        && !member.generation.order.is_on_data()
         && members.iter().any(|other| member.succeeds(other))
 }
 

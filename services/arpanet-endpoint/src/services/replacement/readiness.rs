@@ -20,7 +20,7 @@ use crate::inventory::Inventories;
 use crate::model::{Defect, Member, policy};
 use crate::services::addresses;
 use crate::services::start::Inspected;
-use crate::transport::{Engine, Nodes, Site, peer_requests};
+use crate::transport::{Engine, Nodes, Site, history, peer_requests};
 
 /// The time for a container whose `healthcheck` allows no more.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -28,9 +28,9 @@ pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 const DEFAULT_CHECK_TIME: Duration = Duration::from_secs(30);
 const DEFAULT_CHECK_RETRIES: u32 = 3;
 /// Time in which a successor that has stopped first must stop crashing. Its dependencies can still be starting.
-const CRASH_TIME: Duration = Duration::from_secs(20);
+pub(super) const CRASH_TIME: Duration = Duration::from_secs(20);
 /// Time for which a container without a check or a port must run.
-const MIN_UPTIME: Duration = Duration::from_secs(3);
+pub(super) const MIN_UPTIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -117,7 +117,7 @@ pub(crate) async fn watch_for_crash(
             Some(_) if current.is_running() && Instant::now() < deadline => earlier = current,
             Some(defect) => {
                 return Ok(Err(
-                    explain(defect, &current) + &last_lines(engine, id).await
+                    explain(engine, defect, &current).await + &last_lines(engine, id).await
                 ));
             }
         }
@@ -127,12 +127,23 @@ pub(crate) async fn watch_for_crash(
 /// Handles [`Verify`].
 pub(crate) async fn verify_here(site: &Site, request: Verify) -> Result<Result<(), String>> {
     let container = site.local.inspect(&request.container).await?;
+    verify_run(site, container, &request, false).await
+}
+
+/// Verifies the present run of an inspected container. With `accepts_restarts`, the crashes of its earlier runs do not count.
+pub(super) async fn verify_run(
+    site: &Site,
+    container: Container,
+    request: &Verify,
+    accepts_restarts: bool,
+) -> Result<Result<(), String>> {
     let trial = Trial {
         site,
         name: container.name().parse()?,
         settings: container.settings(),
         container,
-        earlier_ports: request.listeners,
+        accepts_restarts,
+        earlier_ports: request.listeners.clone(),
         is_compared: request.is_compared,
         obstacle: Mutex::new("it has no address in the cluster".to_owned()),
     };
@@ -152,6 +163,7 @@ struct Trial<'a> {
     name: ContainerName,
     container: Container,
     settings: Settings,
+    accepts_restarts: bool,
     /// The ports at which the previous version listens.
     earlier_ports: BTreeSet<u16>,
     /// Whether the previous version runs, so that these ports are known.
@@ -197,8 +209,7 @@ impl Trial<'_> {
                 known.state() != ServingState::Created && known.can_have_defect()
             })
         };
-        let mut defect =
-            Defect::of(&self.container, false).map(|defect| explain(defect, &self.container));
+        let mut defect = self.defect_of(&self.container).await;
         loop {
             if let Some(explanation) = defect {
                 return Ok(explanation);
@@ -212,10 +223,15 @@ impl Trial<'_> {
 
     async fn find_defect(&self) -> Result<Option<String>> {
         let current = self.site.local.inspect(self.container.id()).await?;
+        Ok(self.defect_of(&current).await)
+    }
+
+    async fn defect_of(&self, current: &Container) -> Option<String> {
         let restart =
             (current.started_at() != self.container.started_at()).then_some(Defect::Restarted);
-        let defect = Defect::of(&current, false).or(restart);
-        Ok(defect.map(|defect| explain(defect, &current)))
+        let counts = |defect: &Defect| !self.accepts_restarts || *defect != Defect::Restarted;
+        let defect = Defect::of(current, false).filter(counts).or(restart)?;
+        Some(explain(&self.site.local, defect, current).await)
     }
 
     async fn pass_checks(&self) -> Result<(), String> {
@@ -370,12 +386,36 @@ fn expected_ports(settings: &Settings, earlier: &BTreeSet<u16>) -> BTreeSet<u16>
 }
 
 /// Describes the defect of an inspected container, as the end of a sentence about it.
-pub(super) fn explain(defect: Defect, container: &Container) -> String {
+async fn explain(engine: &Engine, defect: Defect, container: &Container) -> String {
     let output = container.last_check_output().as_bytes();
     match defect {
         Defect::Unhealthy => format!("{defect}{}", quote(output)),
+        Defect::Restarted | Defect::Restarting(_)
+            if has_run_out_of_memory(engine, container.id()).await =>
+        {
+            Defect::OutOfMemory.to_string()
+        }
         _ => defect.to_string(),
     }
+}
+
+/// Returns a sentence about a container with a defect, and the end of its log.
+pub(super) async fn describe(engine: &Engine, member: &Member, defect: Defect) -> String {
+    let inspected = engine.inspect(&member.id).await.unwrap_or_default();
+    let cause = explain(engine, defect, &inspected).await;
+    let log = last_lines(engine, &member.id).await;
+    format!("{} on {} {cause}{log}", member.replica, engine.name)
+}
+
+/// Whether the last ended run of a container has lacked memory. Only the events show that, because a restart resets `OOMKilled`.
+pub(super) async fn has_run_out_of_memory(engine: &Engine, id: &ContainerId) -> bool {
+    let mut events = history::recent(engine, ["oom", "die"]).await;
+    events.retain(|event| event["Actor"]["ID"] == id.as_str());
+    let mut latest = events
+        .rsplit(|event| event["Action"] == "die")
+        .take(2)
+        .flatten();
+    latest.any(|event| event["Action"] == "oom")
 }
 
 /// Returns the output of a check as an addition to a sentence.

@@ -3,21 +3,23 @@
 //! A successor takes over the addresses of its predecessor, but no container does that for a stopped replica. So the replica first leaves ingress, DNS and the lists
 //! of proxies, and stops when its clients have noticed that. Its own node takes these steps, so that they outlast the client.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::application::ServingState;
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::conversations::Conversations;
+use super::launch::Verdict;
 use super::readiness::{self, Verify};
 use super::retirement::{DEFAULT_GRACE, wait_for_handover, wait_for_last_request};
-use super::sockets::Sockets;
+use super::rolling_restart::{is_working, peers_of};
+use super::sockets::{ListListeners, Sockets};
 use crate::docker::{Container, ContainerIdBuf, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, ContainerSummary, Place};
+use crate::model::{AnyContainer, Defect, Place};
 use crate::services::addresses;
 use crate::services::start::Inspected;
 use crate::transport::{Change, ClusterLock, LocalLock, Parameters, Site, Verb, peer_requests};
@@ -36,16 +38,17 @@ peer_requests! {
 }
 
 impl Inspected<'_> {
-    /// Applies a client's stop or restart. Sends [`Withdraw`] if the container can have clients.
+    /// Applies a client's stop or restart. Sends [`Withdraw`] if the container can have clients, or other replicas might wait for it.
     pub(crate) async fn end_run(self, verb: Verb, parameters: &Parameters) -> Result<Change> {
         let container = self.container;
-        let can_serve = container.status() == Status::Running
-            && container.place() == Place::Current
+        let can_serve =
+            container.status() == Status::Running && self.inventories.site.gives_address(container);
+        let is_replica = container.place() == Place::Current
             && container.service().is_some()
-            && !container.labels().is_command()
-            && self.inventories.site.gives_address(container);
+            && !container.labels().is_command();
         let call = Withdraw::with(parameters.clone(), verb, container.id());
-        if can_serve
+        if is_replica
+            && (can_serve || verb == Verb::Restart)
             && let Some(change) = self.engine.relay(call).await.unless(Fault::Unsupported)?
         {
             return Ok(change);
@@ -61,24 +64,15 @@ impl Inspected<'_> {
     }
 }
 
-/// Handles [`Withdraw`]. As on one engine, the reply to a restart does not wait until the container is ready.
+/// Handles [`Withdraw`].
 pub(crate) async fn on_request(
     inventories: &Arc<Inventories>,
     request: Withdraw,
 ) -> Result<Change> {
-    let (container, (reply, result)) = (
-        inventories.site.local.inspect(&request.container).await?,
-        oneshot::channel(),
-    );
+    let container = inventories.site.local.inspect(&request.container).await?;
     let shared = Arc::clone(inventories);
-    inventories.site.spawn(async move {
-        Withdrawal::new(&shared, &container)
-            .run(&request, reply)
-            .await
-    });
-    result
-        .await
-        .unwrap_or_else(|_| Err(Error::unavailable("the agent is stopping")))
+    let run = async move { Withdrawal::new(&shared, &container).run(&request).await };
+    inventories.site.complete(Box::pin(run)).await
 }
 
 struct Withdrawal<'a> {
@@ -87,35 +81,28 @@ struct Withdrawal<'a> {
     container: &'a Container,
     /// Whether other containers of its service or its group can take its clients.
     has_peers: bool,
-    is_healthy: bool,
+    /// Whether it must be ready after a restart. If no replica works, they might need each other for that.
+    must_return: bool,
 }
 
 impl<'a> Withdrawal<'a> {
     fn new(inventories: &'a Inventories, container: &'a Container) -> Self {
-        let (site, nodes, peers) = (
-            &*inventories.site,
-            inventories.site.nodes(),
-            container.peers(),
-        );
-        let is_peer = |other: &ContainerSummary| {
-            other.id != container.id()
-                && other.state().is_expected()
-                && other.place() == Place::Current
-                && other.peers() == peers
-        };
+        let (site, nodes) = (&*inventories.site, inventories.site.nodes());
+        let peers = peers_of(&nodes, container);
+        let known = nodes.container(container.id());
+        let is_expected = known.is_some_and(|(_, known)| known.state().is_expected());
+        let has_working_peer = peers.iter().any(|other| is_working(&nodes, &other.id));
         Self {
             inventories,
             site,
             container,
-            has_peers: nodes.containers().any(is_peer),
-            is_healthy: nodes
-                .container(container.id())
-                .is_some_and(|(_, known)| known.state() == ServingState::Running),
+            has_peers: !peers.is_empty(),
+            must_return: is_working(&nodes, container.id()) || (is_expected && has_working_peer),
         }
     }
 
     /// A restart keeps its turn, and the container stays withdrawn, until that is ready again or has failed.
-    async fn run(&self, request: &Withdraw, reply: oneshot::Sender<Result<Change>>) {
+    async fn run(&self, request: &Withdraw) -> Result<Change> {
         let (site, container, verb) = (self.site, self.container, request.action);
         let takes_turn = verb == Verb::Restart && self.has_peers;
         let _turn = match takes_turn {
@@ -127,7 +114,9 @@ impl<'a> Withdrawal<'a> {
         };
         let sockets = Sockets::of(site, container).await.unwrap_or_default();
         let former = addresses::of_predecessor(site, container);
-        let is_due = self.needs_drain(&sockets)
+        let is_due = container.status() == Status::Running
+            && site.gives_address(container)
+            && self.needs_drain(&sockets)
             && !site
                 .cluster
                 .plumbing()
@@ -136,7 +125,7 @@ impl<'a> Withdrawal<'a> {
         if withdrawal.is_some() {
             let _ = timeout(limit_of(container, &request.parameters), self.drain()).await;
         }
-        let result = match site.local.inspect(container.id()).await {
+        let mut result = match site.local.inspect(container.id()).await {
             Ok(current)
                 if verb == Verb::Restart || current.started_at() == container.started_at() =>
             {
@@ -149,22 +138,69 @@ impl<'a> Withdrawal<'a> {
             Err(error) if error.is_not_found() && verb == Verb::Stop => Ok(Change::Made),
             Err(error) => Err(error),
         };
-        if !(takes_turn && self.is_healthy && result.is_ok()) {
-            self.end_drain(withdrawal).await;
-            return drop(reply.send(result));
-        }
-        let _ = reply.send(result);
-        let _ = readiness::verify_here(
-            site,
-            Verify {
+        if takes_turn && self.must_return && result.is_ok() {
+            let verify = Verify {
                 container: container.id().to_owned(),
-                listeners: sockets.listening,
+                listeners: self.expected_listeners(sockets.listening).await,
                 former,
                 is_compared: true,
-            },
-        )
-        .await;
+            };
+            if let Ok(Err(cause)) = self.wait_for_return(&verify).await {
+                let (name, node) = (container.name(), &site.local.name);
+                let log = readiness::last_lines(&site.local, container.id()).await;
+                let message =
+                    format!("the restart has stopped at {name} on {node}, which {cause}{log}");
+                let hint =
+                    "the further replicas were not restarted; correct the cause, and restart again";
+                result = Err(Error::new(Fault::NOT_READY, message).with_hint(hint));
+            }
+            let _ = self.inventories.refresh_containers(&[container.id()]).await;
+        }
         self.end_drain(withdrawal).await;
+        result
+    }
+
+    /// A broken replica has no ports of its own, so it must listen like a working one.
+    async fn expected_listeners(&self, own: BTreeSet<u16>) -> BTreeSet<u16> {
+        let nodes = self.site.nodes();
+        let mut peers = peers_of(&nodes, self.container).into_iter();
+        if own.is_empty()
+            && let Some(peer) = peers.find(|other| {
+                other.revision() == self.container.revision()
+                    && other.unit() == self.container.unit()
+                    && is_working(&nodes, &other.id)
+            })
+            && let Some(engine) = nodes
+                .container(&peer.id)
+                .and_then(|(node, _)| node.engine.as_ref())
+        {
+            return engine
+                .ask(ListListeners::with(&peer.id))
+                .await
+                .unwrap_or(own);
+        }
+        own
+    }
+
+    /// Waits until the restarted container is ready, or has ended as a job.
+    ///
+    /// Its restart policy gets some time, because the same command might be restarting its database.
+    async fn wait_for_return(&self, verify: &Verify) -> Result<Verdict> {
+        let (engine, deadline) = (&self.site.local, Instant::now() + readiness::CRASH_TIME);
+        let mut run = engine.inspect(&verify.container).await?;
+        loop {
+            let verdict = readiness::verify_run(self.site, run, verify, true).await?;
+            run = engine.inspect(&verify.container).await?;
+            match Defect::of(&run, false) {
+                Some(Defect::Exited(0)) if verify.listeners.is_empty() => return Ok(Ok(())),
+                Some(Defect::Restarted | Defect::Restarting(_))
+                    if verdict.is_err() && Instant::now() < deadline =>
+                {
+                    sleep(readiness::MIN_UPTIME).await
+                }
+                _ => return Ok(verdict),
+            }
+        }
     }
 
     /// The last container of a service has only its open requests to finish. One with data is usually a database, whose clients never leave.

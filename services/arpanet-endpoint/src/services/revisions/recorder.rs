@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::{Template, custody};
 use crate::decisions::recording::Unrecorded;
-use crate::docker::labels;
+use crate::docker::{ContainerId, ContainerIdBuf, labels};
 use crate::error::Result;
 use crate::files::copies::CopiedFiles;
 use crate::images::tags::normalize;
@@ -29,6 +29,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 peer_requests! {
     /// Makes the node record a service now, without waiting for the end of the command that has changed it.
     POST "services/record" since DESIRED_STATE: RecordService(service: String) -> ();
+    /// Adds the revision of a failed container of the receiver to the history, because it has started on data.
+    POST "services/record-failure" since INTENTS: RecordFailure(container: ContainerIdBuf) -> ();
 }
 
 /// Returns the node that will add something to the desired state of a settled service.
@@ -87,6 +89,16 @@ pub(crate) async fn record(services: &Services, service: &ServiceId) -> Result<(
     inventories.store_intent(service, intent).await?;
     custody::notify(services, service).await;
     Ok(())
+}
+
+/// Handles [`RecordFailure`].
+pub(crate) async fn record_failure(services: &Services, id: &ContainerId) -> Result<()> {
+    let Some(failed) = services.site.inventory().containers.get(id).cloned() else {
+        return Ok(());
+    };
+    let service = &failed.unit();
+    let intent = Intent::StartOnData(&capture(services, service, &failed).await?);
+    services.inventories.store_intent(service, intent).await
 }
 
 /// Stores the template of a container of this node, and describes its revision.

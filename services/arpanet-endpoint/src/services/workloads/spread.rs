@@ -20,6 +20,7 @@ use crate::services::recipe::Arrival;
 use crate::services::reconciler::{Duty, Wake};
 use crate::services::relocation::survey;
 use crate::services::replacement::driver::Driver;
+use crate::services::replacement::monitor;
 use crate::services::replacement::readiness;
 use crate::services::start::Inspected;
 use crate::services::successor::Receive;
@@ -83,6 +84,9 @@ async fn run(services: &Services, id: &ContainerId, is_requested: bool) -> Resul
     {
         let (name, node) = (original.name(), &site.local.name);
         failure = Some(Error::conflict(format!("{name} on {node} {cause}")));
+    } else if is_requested && !updates.is_empty() {
+        let crash = monitor::watch(site, &[original.key()]).await.err();
+        failure = crash.map(|crash| Error::conflict(crash.description));
     }
     for (node, need) in updates {
         if halted.is_none() && failure.is_none() {

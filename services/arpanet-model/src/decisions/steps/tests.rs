@@ -20,6 +20,7 @@ fn member(replica: usize, generation: u64, place: Place) -> Member {
         is_from_api: false,
         has_sidecars: false,
         is_applied: false,
+        is_monitored: false,
         workload: Workload::Replica,
         former_addresses: Vec::new(),
         has_started: place == Place::Current,

@@ -285,7 +285,7 @@ impl Step {
         );
         let keeps_serving = |owner: &str| {
             let is_deploy = Generation::of(plan.settings.labels())
-                .is_some_and(|own| own.order == Order::Deploy);
+                .is_some_and(|own| [Order::Deploy, Order::DeployOnSharedData].contains(&own.order));
             is_deploy
                 && nodes.all_have(Capability::KEEPERS)
                 && predecessor

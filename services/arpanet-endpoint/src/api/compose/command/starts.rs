@@ -8,18 +8,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::application::ServingState;
+use arpanet_core::label;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::journal::{Created, Journal, Part, Progress};
 use super::{Command, Commands, POLL_INTERVAL};
 use crate::api::compose::Client;
-use crate::docker::{Container, ContainerId, labels};
+use crate::docker::{Container, ContainerId, Status, labels};
 use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, Defect, Place};
 use crate::services::replacement::launch::Verdict;
-use crate::services::replacement::{groups, readiness, sidecars};
+use crate::services::replacement::{groups, monitor, readiness, sidecars};
 use crate::services::start::Inspected;
 use crate::services::{addresses, workloads};
 use crate::transport::{Change, Engine, Parameters};
@@ -129,7 +130,8 @@ impl Command {
 
     /// Undoes the command if a container crashes after it has replaced a running one. The trial counts as a detached deploy.
     ///
-    /// A predecessor with data has been removed already, and a sidecar is on trial with its owner.
+    /// A predecessor with data has been removed already, and a sidecar is on trial with its owner. Without a predecessor that can return,
+    /// only the label `arpanet.update.monitor` causes a trial.
     fn begin_trial(self: &Arc<Self>, engine: &Engine, container: &Container) {
         let service = container.labels().get(labels::SERVICE).to_owned();
         let key = container.key().to_owned();
@@ -138,7 +140,9 @@ impl Command {
             .stopped
             .get(container.name())
             .is_some_and(|old| old.is_aside && old.part.owner.is_none());
-        if !can_return || journal.jobs().contains(&*service) {
+        let is_monitored = container.labels().is_set(label::UPDATE_MONITOR)
+            && container.status() == Status::Created;
+        if !(can_return || is_monitored) || journal.jobs().contains(&*service) {
             return;
         }
         journal
@@ -150,16 +154,28 @@ impl Command {
             .unwrap_or_default();
         let (command, engine, container) = (Arc::clone(self), engine.clone(), container.clone());
         self.inventories.site.spawn(async move {
-            let verdict = readiness::watch_for_crash(&engine, container.id(), &listeners).await;
+            let (site, unit) = (&command.inventories.site, container.unit());
+            let crash = match readiness::watch_for_crash(&engine, container.id(), &listeners).await
+            {
+                Ok(Err(cause)) => Some(format!("{} on {} {cause}", container.name(), engine.name)),
+                _ => monitor::watch(site, &[&key])
+                    .await
+                    .err()
+                    .map(|crash| crash.description),
+            };
             let mut journal = command.journal.lock();
             if journal.deploys.remove(&key).is_some()
-                && let Ok(Err(cause)) = verdict
+                && let Some(crash) = crash
             {
-                let (unit, name, node) = (container.unit(), container.name(), &engine.name);
-                let message =
-                    format!("the new version of {unit} was rolled back: {name} on {node} {cause}");
                 journal.failed.insert(service);
-                journal.note_failure(&Error::new(Fault::RolledBack, message));
+                journal.note_failure(&match can_return {
+                    true => Error::new(
+                        Fault::RolledBack,
+                        format!("the new version of {unit} was rolled back: {crash}"),
+                    ),
+                    false if container.data().is_empty() => Error::conflict(crash),
+                    false => Error::conflict(crash).with_hint(monitor::DATA_HINT),
+                });
             }
         });
     }

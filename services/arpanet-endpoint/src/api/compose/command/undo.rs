@@ -39,11 +39,11 @@ pub(super) async fn finish(command: &Command) {
     journal.calls.clear();
 }
 
-/// Removes the predecessor of a container that has just started, if one of them has data.
+/// Removes the predecessor of a container that has just started, if one of them has data that is not declared shareable.
 pub(super) async fn give_up_data(command: &Command, started: &Container) {
     let predecessor = {
         let stopped = &mut command.journal.lock().stopped;
-        let has_data = |own: &Stopped| own.is_aside && (own.has_data || !started.data().is_empty());
+        let has_data = |own: &Stopped| own.is_aside && !may_return(own, started);
         stopped
             .get(started.name())
             .is_some_and(has_data)
@@ -52,6 +52,11 @@ pub(super) async fn give_up_data(command: &Command, started: &Container) {
     if let Some(predecessor) = predecessor.flatten() {
         discard(command, &predecessor).await;
     }
+}
+
+/// Whether a container may run again after its successor has started.
+fn may_return(stopped: &Stopped, successor: &Container) -> bool {
+    successor.is_shareable() || (!stopped.has_data && successor.data().is_empty())
 }
 
 /// If this fails, the container's node removes it later.
@@ -183,9 +188,7 @@ async fn restore(command: &Command, stopped: &Stopped, successor: Option<&Part>)
     };
     let is_due = match &found {
         Some((_, new)) if new.status() == Status::Created => true,
-        Some((_, new)) => {
-            (has_failed || is_broken(new)) && !stopped.has_data && new.data().is_empty()
-        }
+        Some((_, new)) => (has_failed || is_broken(new)) && may_return(stopped, new),
         // Unless a rollback has removed the successor, another client has.
         None => has_failed || successor.is_none() || lost.is_some(),
     };
@@ -293,7 +296,7 @@ async fn postpone(command: &Command, engine: &Engine, new: &Container, old: &Par
         .chain(Generation::of(old.labels()));
     let generation = Generation::after(
         earlier,
-        if has_data {
+        if has_data && !new.is_shareable() {
             Order::DeployOnData
         } else {
             Order::DeployStopFirst

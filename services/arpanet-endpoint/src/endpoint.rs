@@ -257,7 +257,7 @@ fn serve(api: &Arc<DockerApi>, stream: impl CallStream, access: Access) {
             let grant = decide(access, &request);
             let is_for_peer = grant == Ok(Grant::Peer);
             let result = match grant {
-                Ok(Grant::Peer) => peers::route(&api.services, request).boxed().await,
+                Ok(Grant::Peer) => peers::route(&api, request).boxed().await,
                 Ok(Grant::Docker) => api::route(&api, request).boxed().await,
                 Ok(Grant::Restricted(view)) => {
                     api::restricted::route(&api, request, view).boxed().await

@@ -6,6 +6,7 @@ use serde_json::json;
 
 use crate::api::access::PUSH_PATH;
 use crate::api::images::push;
+use crate::api::{DockerApi, PauseUndo};
 use crate::deployments::rollback::{self, RollBack};
 use crate::error::{Error, Result};
 use crate::files::copies::{self, CopyFiles};
@@ -43,7 +44,7 @@ use crate::services::revisions::logs::{self, ReadPastLogs};
 use crate::services::revisions::recorder::{self, RecordFailure, RecordService};
 use crate::services::successor::{Receive, Successor};
 use crate::services::workloads::{self, Spread};
-use crate::services::{Services, removals, revisions, spares};
+use crate::services::{removals, revisions, spares};
 use crate::transport::peer::PeerRequest;
 use crate::transport::requests::{Keep, Refresh, ReleaseKeepers, Remove, Restore};
 use crate::transport::store::{self, Stored};
@@ -66,7 +67,8 @@ macro_rules! dispatch {
 }
 
 /// A change with several steps runs in [`Site::complete`](crate::transport::Site::complete), so that it also ends if its sender disconnects.
-pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Result<Response> {
+pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Response> {
+    let services = &api.services;
     let site = &services.site;
     let inventories = &services.inventories;
     let images = &services.images;
@@ -125,6 +127,7 @@ pub(crate) async fn route(services: &Arc<Services>, mut request: Request) -> Res
             site.complete(standby::release_unneeded(own_inventories)).await?
         },
 
+        PauseUndo(request) => api.commands.pause_undo(request).await,
         IsCallOpen(question) => site.is_call_open(question),
         GetDesiredState(GetDesiredState { service }) => inventories.desired(&ServiceId::from_name(&service)),
         StoreEffects(StoreEffects { effects }) => site.complete(async move { own_inventories.store_for_peer(effects).await }).await?,

@@ -26,6 +26,7 @@ use crate::services::Services;
 use crate::transport::{Request, Response, proxy, response};
 
 pub(crate) use self::compose::Client;
+pub(crate) use self::compose::command::PauseUndo;
 pub(crate) use self::containers::create::create;
 
 /// The state of this node's clients.
@@ -33,7 +34,7 @@ pub(crate) use self::containers::create::create;
 pub(crate) struct DockerApi {
     pub(crate) services: Arc<Services>,
 
-    commands: Commands,
+    pub(crate) commands: Arc<Commands>,
     execs: Execs,
 }
 
@@ -49,7 +50,7 @@ impl DockerApi {
         );
         command::recovery::start(&services);
         let api = Arc::new(Self {
-            commands: Commands::new(Arc::clone(&services.inventories)),
+            commands: Arc::new(Commands::new(Arc::clone(&services.inventories))),
             services,
             execs: Execs::default(),
         });
@@ -66,9 +67,12 @@ pub(crate) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
     let inventories = &api.services.inventories;
     let (method, path) = (request.method.clone(), request.path.clone());
     let kind = path.split('/').find(|part| !part.is_empty());
-    api.commands
-        .runs
-        .note_request(Client::of(&request), &request.connection);
+    api.commands.runs.note_request(&request);
+    if matches!(kind, Some("networks" | "volumes"))
+        && (method == Method::DELETE || path.ends_with("/disconnect"))
+    {
+        api.commands.release_all(Client::of(&request)).await?;
+    }
     // A command that has just ended can still have containers aside, which hold their images and volumes.
     let is_prune = method == Method::POST && path.ends_with("/prune");
     if is_prune || (method == Method::DELETE && kind != Some("containers")) {

@@ -3,17 +3,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use arpanet_core::NodeAddr;
 use arpanet_core::conventions::{Suffix, port_owner};
 use arpanet_core::ingress::IngressInstance;
 use arpanet_core::ingress::{HomePorts, IngressStatus, PublicPort, accepting_addresses};
 use arpanet_core::runtime::PublishedPort;
-use arpanet_core::{NodeAddr, label};
+use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::homes;
 use super::start::Inspected;
 use crate::decisions::creation::Plan;
-use crate::docker::{Binding, Container, ContainerIdBuf, Settings, Status, labels};
+use crate::docker::{Binding, Container, ContainerIdBuf, Labels, Settings, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::model::{AnyContainer, ContainerSummary, Place, ServiceId};
 use crate::transport::{Change, ClusterLock, LocalLock, Parameters, Site, Verb, peer_requests};
@@ -37,8 +38,7 @@ struct Ports {
     owner: String,
     /// Its service in Compose or the service API, whose versions share their ports.
     unit: ServiceId,
-    /// The value of [`label::PORTS_OF`].
-    ports_of: String,
+    labels: Value,
     ingress: BTreeSet<PublicPort>,
     published: Option<HomePorts>,
     /// The fixed ports that its engine binds.
@@ -58,7 +58,7 @@ impl Ports {
             name: name.to_owned(),
             owner: port_owner(name, service.as_deref(), &labels.to_map()),
             unit: ServiceId::of(name, labels),
-            ports_of: labels.get(label::PORTS_OF).to_owned(),
+            labels: labels.0.clone(),
             ingress: config.ingress.iter().map(|port| port.public()).collect(),
             published: config.published,
             bound: bindings.iter().filter_map(Binding::public).collect(),
@@ -81,9 +81,7 @@ impl Ports {
     fn owns(&self, site: &Site, entry: &IngressStatus) -> bool {
         let nodes = site.nodes();
         let is_replaced = |known: &ContainerSummary| {
-            self.unit.project() == Some(known.labels().get(labels::PROJECT))
-                && known.labels().port_service() == self.ports_of
-                && known.managed_service().is_some()
+            known.labels().has_ports_of(Labels(&self.labels)) && known.managed_service().is_some()
         };
         let is_version = |instance: &IngressInstance| {
             nodes.containers_on(instance.node).any(|known| {

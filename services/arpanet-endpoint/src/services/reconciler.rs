@@ -18,6 +18,7 @@ use super::removals::PendingRemovals;
 use super::replacement::upkeep::Upkeep;
 use super::restarts::Restarts;
 use super::revisions::custody::Custody;
+use super::revisions::logs::CrashLogs;
 use super::revisions::recorder::Recorder;
 use super::spares::Spares;
 use super::stops::PendingStops;
@@ -59,6 +60,7 @@ pub(super) fn start(services: &Arc<Services>) {
     run::<Originals>(services);
     run::<Restarts>(services);
     run::<Recorder>(services);
+    run::<CrashLogs>(services);
     run::<Custody>(services);
     run::<ImageCopies>(services);
     run::<Sweep>(services);

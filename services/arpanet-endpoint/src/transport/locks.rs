@@ -104,6 +104,8 @@ pub(crate) enum LocalLock<'a> {
     Export(&'a str),
     /// The [command](super::OpenCall) with this id has a reference to the mutex, and no task locks it.
     Call(&'a str),
+    /// A task undoes a command of this project that has lost its entry node. A further reference to the mutex pauses that.
+    Recovery(&'a str),
     /// A task starts or removes the keeper with this name, or writes the program of keepers.
     Keeper(&'a str),
 }
@@ -218,14 +220,25 @@ impl Site {
         Err(error.with_hint("arpanet2 status shows which nodes and engines respond"))
     }
 
-    /// Handles [`Lock`]. A host that dies closes no connection, so the lock also ends when its holder is down.
+    /// Handles [`Lock`].
     pub(crate) async fn grant(&self, request: Lock) -> Streamed {
-        let (cluster, requested) = (self.cluster.clone(), Instant::now());
+        let requested = Instant::now();
         let guard = self.locks.get(&request.name).lock_owned().await;
-        let (reply, released) = Streamed::grant(request.tenure);
+        self.lend(guard, request.holder, request.tenure, requested)
+    }
+
+    /// Keeps a `guard` until the end of a tenure. A host that dies closes no connection, so that also ends when its `holder` is down.
+    pub(crate) fn lend(
+        &self,
+        guard: impl Send + 'static,
+        holder: Option<NodeAddr>,
+        tenure: Tenure,
+        requested: Instant,
+    ) -> Streamed {
+        let (cluster, (reply, released)) = (self.cluster.clone(), Streamed::grant(tenure));
         let holder_fails = async move {
             // A holder that has just returned can still count as down. So only a failure after the request counts.
-            let downtime = || cluster.downtime(request.holder?);
+            let downtime = || cluster.downtime(holder?);
             while downtime().is_none_or(|downtime| downtime >= requested.elapsed()) {
                 sleep(HOLDER_CHECK_INTERVAL).await;
             }

@@ -39,6 +39,11 @@ pub(crate) struct Spec {
     pub(crate) replicas: usize,
     pub(crate) starts_first: bool,
     pub(crate) has_volume: bool,
+    /// The name of its volume, if that differs from the name of the service.
+    pub(crate) volume: Option<&'static str>,
+    pub(crate) container_name: Option<&'static str>,
+    pub(crate) port: Option<&'static str>,
+    pub(crate) labels: Vec<(&'static str, &'static str)>,
     pub(crate) is_job: bool,
     /// Whether it has a `pre_start` hook, which only Compose 5 runs.
     pub(crate) has_hook: bool,
@@ -77,7 +82,7 @@ impl Spec {
 
     fn service(&self, version: usize, owner: Option<&str>) -> Service {
         let mut service = match self.has_volume {
-            true => Service::with_volume(self.name),
+            true => Service::with_volume(self.volume.unwrap_or(self.name)),
             false => Service::stateless(self.name, self.replicas),
         };
         let dependencies = self.dependencies.iter().map(|(name, condition, restarts)| {
@@ -101,6 +106,13 @@ impl Spec {
                 if self.starts_first { "start-first" } else { "" },
             )
             .label("arpanet.update.timeout", "40s");
+        service.name = self.name;
+        for (name, value) in &self.labels {
+            service = service.label(name, value);
+        }
+        if let Some(port) = self.port {
+            service = service.publish(port);
+        }
         if !self.is_job {
             service = service.restarting();
         }
@@ -111,6 +123,9 @@ impl Spec {
         }
         .into();
         match self.flaw {
+            Some(Flaw::Exits) if self.is_job => {
+                service.body["Cmd"] = json!(["sh", "-c", "echo no such table; sleep 600"])
+            }
             Some(Flaw::CannotStart) => service.body["Entrypoint"] = json!([MISSING_PROGRAM]),
             Some(Flaw::FitsNoNode) => service = service.label("arpanet.node", "nowhere"),
             _ => {}
@@ -182,6 +197,8 @@ pub(crate) struct Compose {
     is_version_5: bool,
     /// The option `--wait`.
     pub(crate) waits: bool,
+    /// The option `--remove-orphans`.
+    pub(crate) removes_orphans: bool,
     start_lock: Mutex<()>,
 }
 
@@ -193,6 +210,7 @@ impl Compose {
             docker,
             is_version_5,
             waits: false,
+            removes_orphans: false,
             start_lock: Mutex::new(()),
         }
     }
@@ -217,7 +235,11 @@ impl Compose {
 
     /// The second half of `up`, or `compose start`.
     pub(crate) async fn start(&self, project: &[Spec]) -> Outcome {
-        let listed = &self.docker.project().await;
+        let filter = [
+            "com.docker.compose.project=shop",
+            "com.docker.compose.oneoff=False",
+        ];
+        let listed = &self.docker.list(json!({"label": filter})).await;
         let started = &BTreeMap::from_iter(
             project
                 .iter()
@@ -260,17 +282,48 @@ impl Compose {
     }
 
     async fn create_in_run(&self, project: &[Spec], version: usize) -> Outcome {
+        self.docker
+            .send(&format!("GET /images/{IMAGE}/json"))
+            .await?;
+        let existing = self.docker.project().await;
+        let is_orphan = |it: &&Value| {
+            self.removes_orphans && project.iter().all(|spec| spec.name != label(it, "service"))
+        };
+        let removals = try_join_all(
+            existing
+                .iter()
+                .filter(is_orphan)
+                .map(|it| self.remove(id(it))),
+        );
+        let creations = self.converge(project, version, &existing);
+        if self.is_version_5 {
+            return tokio::try_join!(creations, removals).map(drop);
+        }
+        removals.await?;
+        creations.await
+    }
+
+    async fn remove(&self, container: &str) -> Outcome {
+        self.docker.act("stop", container).await?;
+        let line = format!("DELETE /containers/{container}?force=1");
+        self.docker.send(&line).await.map(drop)
+    }
+
+    async fn converge(&self, project: &[Spec], version: usize, existing: &[Value]) -> Outcome {
         let (docker, mut first_ids, mut stopped) =
             (&self.docker, BTreeMap::<_, String>::new(), Vec::new());
-        let existing = docker.project().await;
         for spec in project {
             let service = spec.service(version, spec.owner.map(|name| &*first_ids[name]));
-            let earlier = Self::of_service(&existing, spec.name);
+            let earlier = Self::of_service(existing, spec.name);
+            for surplus in earlier.iter().skip(spec.replicas) {
+                self.remove(id(surplus)).await?;
+            }
             for number in 1..=spec.replicas {
                 let old = earlier
                     .iter()
                     .find(|it| label(it, "container-number") == number.to_string());
                 let name = format!("shop-{}-{number}", spec.name);
+                let name = spec.container_name.map_or(name, str::to_owned);
                 let current = match old {
                     None => docker.create(&name, &service.container(number)).await?,
                     Some(old) if label(old, "config-hash") == service.hash() => id(old).to_owned(),
@@ -283,7 +336,7 @@ impl Compose {
                         };
                         let dependents = project.iter().filter(restarts);
                         for dependent in
-                            dependents.flat_map(|other| Self::of_service(&existing, other.name))
+                            dependents.flat_map(|other| Self::of_service(existing, other.name))
                         {
                             self.stop(id(dependent), &mut stopped).await?;
                         }

@@ -130,6 +130,13 @@ pub fn plan(
         former_addresses: survey.former_addresses.clone(),
         published: ports.published,
         bound: ports.bound,
+        replaces: Vec::from_iter(
+            request
+                .replaces
+                .iter()
+                .filter(|_| request.is_of_new_service)
+                .map(ToString::to_string),
+        ),
         ports_of: publication.ports_of().to_owned(),
         ..Stamp::default()
     });

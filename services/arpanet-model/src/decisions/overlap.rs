@@ -105,8 +105,9 @@ impl Succession {
                 serving.extend((known.is_serving() && is_reachable).then_some(known));
             }
         }
-        let prefers_overlap =
-            requested_order(labels).unwrap_or(replicas > 1 || serves_clients(survey));
+        let taken_over = ports.taken_over();
+        let prefers_overlap = requested_order(labels)
+            .unwrap_or(replicas > 1 || taken_over.is_some() || serves_clients(survey));
         let replaced = ports.replaced.filter(|old| old.is_running);
         let is_same_version = |other: &&ContainerSummary| {
             let is_same = |name| other.labels().get(name) == labels.get(name);
@@ -131,7 +132,10 @@ impl Succession {
         let has_predecessor = serving.iter().any(|other| other.name == name);
         // A proxy would send requests to a further replica before that listens.
         let is_routed = routing_version(labels).is_some() && !serving.is_empty();
-        let needs_trial = has_predecessor || is_routed || !serving.iter().all(is_same_version);
+        let needs_trial = has_predecessor
+            || is_routed
+            || taken_over.is_some()
+            || !serving.iter().all(is_same_version);
         // The other replicas of the same command can exist already, and the container then joins their generation.
         let numbers = members.iter().map(|member| {
             let is_waiting =
@@ -147,9 +151,13 @@ impl Succession {
                 ..Self::in_turn(survey, number)
             });
         }
+        // No replica of a renamed service has shared its data yet.
+        let renamed = taken_over.filter(|old| old.has_exclusive_data());
+        let obstacle = obstacle.or_else(|| Some(format!("{} has data", renamed?.name)));
         if let Some(cause) = obstacle.or_else(|| {
             serving
                 .iter()
+                .chain(&taken_over)
                 .find_map(|old| obstacle_of_earlier(survey, old))
         }) {
             let warning = has_predecessor

@@ -127,7 +127,7 @@ impl RequestedPorts {
     }
 
     /// Returns its ports of ingress and its published ones, without the random ones.
-    pub(super) fn fixed(&self) -> BTreeSet<PublicPort> {
+    pub fn fixed(&self) -> BTreeSet<PublicPort> {
         let published = self.bindings.iter().filter_map(Binding::public);
         published
             .chain(self.ingress.iter().map(|port| port.public()))

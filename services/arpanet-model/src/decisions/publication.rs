@@ -12,7 +12,9 @@ use super::ports;
 use super::survey::Survey;
 use crate::docker::{Binding, ContainerKey, labels};
 use crate::error::{Error, Result};
-use crate::model::{AnyContainer, Capability, ContainerSummary, ServiceId, stable_hash};
+use crate::model::{
+    AnyContainer, Capability, ContainerSummary, ServiceId, aliases_of, routing_version, stable_hash,
+};
 
 /// The random ports that a home node forwards. Engines and the kernel choose higher ones, and Swarm the same.
 const RANDOM_PORTS: RangeInclusive<u16> = 30_000..=32_767;
@@ -98,6 +100,32 @@ impl<'a> Publication<'a> {
         };
         let replaced = self.replaced.map(|old| old.labels().port_service());
         replaced.or_else(inherited).unwrap_or_default()
+    }
+
+    /// Returns a running container of a replaced service whose clients it gets, by a port, a proxy or a name in DNS.
+    pub(super) fn taken_over(&self) -> Option<&'a ContainerSummary> {
+        let request = &self.survey.request;
+        let aliases = aliases_of(&request.settings, "", "");
+        let has_same_clients = |old: &&ContainerSummary| {
+            let is_shared = |(network, names)| {
+                aliases
+                    .get(network)
+                    .is_some_and(|own| !own.is_disjoint(names))
+            };
+            request.is_of_new_service
+                && old.is_running
+                && request
+                    .replaces
+                    .iter()
+                    .any(|service| old.is_in_unit(service))
+                && (old
+                    .routing_version()
+                    .and(routing_version(request.labels()))
+                    .is_some()
+                    || old.names().iter().any(is_shared))
+        };
+        let holder = self.replaced.filter(|old| old.is_running);
+        holder.or_else(|| self.survey.nodes.containers().find(has_same_clients))
     }
 
     /// Whether its node must have a version that reads the label with its ports.

@@ -23,6 +23,8 @@ pub struct ContainerRequest {
     ///
     /// If its order [stops first](crate::model::Order::stops_first), the caller must stop them before it starts this container.
     pub replaces: Vec<ServiceId>,
+    /// Whether Compose creates it for a service that has never run. It then gets the label [`labels::REPLACES`].
+    pub is_of_new_service: bool,
     /// The id to which its client has just resolved the name of its image, or else empty.
     pub image_id: String,
     /// The name that clients see for its image, if the settings have another one.
@@ -52,6 +54,7 @@ impl ContainerRequest {
             name: ContainerNameBuf(name.trim_start_matches('/').to_owned()),
             predecessor: None,
             replaces: Vec::new(),
+            is_of_new_service: false,
             shown_image: None,
             caller: None,
             is_restored: false,

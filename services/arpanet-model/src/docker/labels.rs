@@ -41,6 +41,8 @@ pub const FORMER_IDS: &str = "arpanet.placement.former-ids";
 pub const ORIGINAL: &str = "arpanet.placement.original";
 /// The keys of the sidecars that have moved with the container, separated by commas.
 pub const SIDECARS: &str = "arpanet.placement.sidecars";
+/// The services that `up --remove-orphans` has removed when it created the container for a new service, separated by commas.
+pub const REPLACES: &str = "arpanet.placement.replaces";
 /// The end of the name of a container that is set aside.
 pub const ASIDE_SUFFIX: &str = ".set-aside";
 /// Marks a keeper. It lacks the usual prefix, so that runtimes ignore the container.
@@ -86,7 +88,7 @@ const MAX_SERVICE_BYTES: usize = 253;
 #[rustfmt::skip]
 pub const READ: &[&str] = &[
     ID, PROJECT, SERVICE, NUMBER, CONFIG_HASH, ONE_OFF, label::REVISION, REPLICA, ORIGINAL, CALLER, GENERATION, NODE, GROUP, HOME, MEMORY,
-    PORTS, label::PUBLISHED, label::PORTS_OF, FORMER_IDS, label::MODE, label::FAILOVER, label::UNHEALTHY, label::DISPOSABLE, label::SOCKET, label::UPDATE,
+    PORTS, label::PUBLISHED, label::PORTS_OF, REPLACES, FORMER_IDS, label::MODE, label::FAILOVER, label::UNHEALTHY, label::DISPOSABLE, label::SOCKET, label::UPDATE,
     label::SHAREABLE, label::UPDATE_MONITOR,
     label::UPDATE_TIMEOUT, label::HOME, label::NODE, IMAGE, HOOK, DEPENDS_ON, label::INGRESS, label::SERVICE, label::GROUP, label::NET,
     label::IP, label::PORT, label::PLUGIN, TIMEOUT, WORKING_DIR, CONFIG_FILES,
@@ -320,6 +322,13 @@ impl<'a> Labels<'a> {
     pub fn port_service(self) -> &'a str {
         let is_renamed = self.has(label::PORTS_OF);
         self.get(if is_renamed { label::PORTS_OF } else { SERVICE })
+    }
+
+    /// Whether two containers share their ports, because the service of one of them is a renamed form of the other's.
+    pub fn has_ports_of(self, other: Labels<'_>) -> bool {
+        (self.has(label::PORTS_OF) || other.has(label::PORTS_OF))
+            && self.get(PROJECT) == other.get(PROJECT)
+            && self.port_service() == other.port_service()
     }
 
     /// Reads the labels that define the public ports of a container.

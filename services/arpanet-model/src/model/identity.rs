@@ -237,6 +237,13 @@ pub trait AnyContainer {
         !Caller::is_api(self.labels()) && !self.generation().is_some_and(|own| own.order.is_move())
     }
 
+    /// Whether it belongs to a new service that [replaces](labels::REPLACES) the service of an earlier container.
+    fn takes_over_from(&self, earlier: &dyn AnyContainer) -> bool {
+        let mut services = self.labels().get(labels::REPLACES).split_terminator(',');
+        services.any(|name| earlier.is_in_unit(&ServiceId::from_name(name)))
+            && earlier.placed_at() < self.placed_at()
+    }
+
     /// Returns its service if that has a desired state: an endpoint has created the container as a replica in a project.
     fn managed_service(&self) -> Option<ServiceId> {
         Some(self.unit()).filter(|service| {

@@ -78,6 +78,8 @@ pub struct Stamp {
     /// The fixed ports that the engine binds.
     pub bound: Vec<PublicPort>,
     pub ports_of: String,
+    /// See [`labels::REPLACES`].
+    pub replaces: Vec<String>,
 }
 
 impl Stamp {
@@ -108,6 +110,7 @@ impl Stamp {
             (label::PUBLISHED, published),
             (labels::PORTS, Some(bound.join(","))),
             (label::PORTS_OF, Some(self.ports_of)),
+            (labels::REPLACES, Some(self.replaces.join(","))),
             (labels::ID, Some(self.key.0)),
         ];
         settings.remove_labels(label::PLACEMENT);

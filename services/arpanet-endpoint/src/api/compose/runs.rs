@@ -2,24 +2,49 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
+use hyper::Method;
 use parking_lot::Mutex;
 
 use super::Client;
-use crate::transport::ClientConnection;
+use crate::services::aside;
+use crate::transport::{ClientConnection, Recent, Request};
+
+/// The time in which a run sends its next request, unless it only waits for events or logs.
+const ACTIVITY_TIME: Duration = Duration::from_secs(5);
 
 /// The runs of this node's clients.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(in crate::api) struct Runs {
     /// The open connections of each run with a trace id. The other runs look alike, so a `compose logs` would keep them all alive.
     connections: Mutex<BTreeMap<Client, Vec<ClientConnection>>>,
     /// The project and the client of each open stream of events, as for an attached `up`.
     followers: Mutex<Vec<Weak<(String, Client)>>>,
+    active: Recent<Client>,
+    /// See [`is_converging`](Self::is_converging).
+    converging: Recent<Client, bool>,
+}
+
+impl Default for Runs {
+    fn default() -> Self {
+        Self {
+            connections: Mutex::default(),
+            followers: Mutex::default(),
+            active: Recent::new(ACTIVITY_TIME),
+            converging: Recent::new(aside::MAX_AGE),
+        }
+    }
 }
 
 impl Runs {
-    pub(in crate::api) fn note_request(&self, client: Client, connection: &ClientConnection) {
+    pub(in crate::api) fn note_request(&self, request: &Request) {
+        let (client, connection) = (Client::of(request), &request.connection);
         if client.trace_id().is_some() {
+            self.note_activity(client);
+            if request.method == Method::GET && request.path.starts_with("/images/") {
+                self.converging.insert(client, true);
+            }
             let mut all = self.connections.lock();
             all.retain(|_, own| {
                 own.retain(|other| other.is_open() && other != connection);
@@ -27,6 +52,25 @@ impl Runs {
             });
             all.entry(client).or_default().push(connection.clone());
         }
+    }
+
+    pub(super) fn note_activity(&self, client: Client) {
+        self.active.insert(client, ());
+    }
+
+    pub(super) fn is_active(&self, client: Client) -> bool {
+        self.active.get(&client).is_some()
+    }
+
+    /// Whether a run is in the first half of `up`, in which it creates and removes containers to match its file.
+    ///
+    /// That half begins with the inspection of the images. `down`, `rm` and `stop` inspect none before they stop containers.
+    pub(super) fn is_converging(&self, project: &str, client: Client) -> bool {
+        self.converging.get(&client) == Some(true) && !self.follows(project, client)
+    }
+
+    pub(super) fn end_convergence(&self, client: Client) {
+        self.converging.insert(client, false);
     }
 
     pub(super) fn is_connected(&self, client: Client) -> bool {

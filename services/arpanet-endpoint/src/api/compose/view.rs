@@ -125,6 +125,7 @@ pub(crate) fn withheld<'a, C: AnyContainer + 'a>(
 ) -> BTreeSet<ContainerIdBuf> {
     let drained = nodes.containers().filter(|known| known.is_drained());
     let mut ids = BTreeSet::from_iter(drained.map(|known| known.id.clone()));
+    ids.extend(withheld_in_takeovers(nodes));
     let mut services = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
     for container in all {
         if let Some(version) = container.routing_version()
@@ -156,6 +157,29 @@ pub(crate) fn withheld<'a, C: AnyContainer + 'a>(
                 .flatten()
                 .map(|container| container.id().to_owned()),
         );
+    }
+    ids
+}
+
+/// A renamed service defines its routes differently, too. Proxies get the orphans until all containers of the new services are ready.
+fn withheld_in_takeovers(nodes: &Nodes) -> Vec<ContainerIdBuf> {
+    let routed = || {
+        nodes
+            .containers()
+            .filter(|known| known.routing_version().is_some())
+    };
+    let renamed = Vec::from_iter(routed().filter(|known| known.labels().has(labels::REPLACES)));
+    let mut ids = Vec::new();
+    for old in routed().filter(|old| old.is_serving() && !old.is_drained()) {
+        let new = Vec::from_iter(renamed.iter().filter(|new| new.takes_over_from(old)));
+        match !new.is_empty() && new.iter().all(|new| new.is_serving() && !new.is_drained()) {
+            true => ids.push(old.id.clone()),
+            false => ids.extend(
+                new.iter()
+                    .filter(|new| new.is_running)
+                    .map(|new| new.id.clone()),
+            ),
+        }
     }
     ids
 }

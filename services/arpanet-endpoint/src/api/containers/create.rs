@@ -59,9 +59,13 @@ async fn create_in_turn(
     let predecessor = request.predecessor.clone();
     if request.labels().is_one_off() {
         // `compose run` has started its dependencies, and stays connected as long as its command runs.
+        Box::pin(api.commands.end_creations(client)).await?;
         api.commands.end_own(&request.project, client).await;
     } else if step.is_some() && predecessor.is_some() {
         recorder::catch_up(&api.services, &ServiceId::of(&name, request.labels())).await;
+    }
+    if let Some(step) = &step {
+        step.add_orphans(&mut request).await?;
     }
     let mut created = creation::create(&api.services, request).await?;
     let listeners = match predecessor.as_deref() {
@@ -77,7 +81,7 @@ async fn create_in_turn(
         ));
     }
     if let Some(step) = step {
-        step.note_creation(&created, predecessor, listeners).await;
+        Box::pin(step.note_creation(&created, predecessor, listeners)).await?;
     }
     let mut response = created.container.json;
     if !created.plan.warnings.is_empty() {

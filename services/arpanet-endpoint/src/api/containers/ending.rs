@@ -3,8 +3,9 @@
 use crate::api::{Client, DockerApi, compose};
 use crate::docker::Container;
 use crate::error::Result;
-use crate::model::RunState;
+use crate::model::{AnyContainer, RunState};
 use crate::services::replacement::ending::End;
+use crate::services::revisions::recorder;
 use crate::services::start::Inspected;
 use crate::transport::{
     Engine, Parameters, RemovalOptions, Reply, Request, Response, Verb, response,
@@ -23,6 +24,13 @@ pub(super) async fn stop(
         .commands
         .begin_or_continue(container.labels(), client)
         .await?;
+    let has_successor = compose::stops_for_successor(api, container, client);
+    if let Some(step) = step.as_ref().filter(|_| !has_successor)
+        && step.hold_stop(engine, container, &parameters).await
+    {
+        recorder::catch_up(&api.services, &container.unit()).await;
+        return Ok(response::done());
+    }
     let stop = Box::pin(async {
         if !compose::prepare_end(api, live, &End::Stop(parameters.clone()), client).await?
             || step
@@ -33,7 +41,7 @@ pub(super) async fn stop(
         }
         Ok(live.end_run(Verb::Stop, &parameters).await?.into_response())
     });
-    if compose::stops_for_successor(api, container, client) {
+    if has_successor {
         return stop.await;
     }
     let state = RunState::Stopped(step.as_ref().map_or(0, |step| step.caller.digest()));
@@ -50,6 +58,11 @@ pub(super) async fn remove(
     let live = Inspected::new(inventories, engine, container);
     let is_forced = request.query.is_true("force");
     let step = api.commands.step(container.labels(), client).await?;
+    if let Some(step) = &step
+        && step.hold_removal(container).await?
+    {
+        return Ok(response::done());
+    }
     let is_aside = async || match &step {
         Some(step) => step.set_aside(engine, container).await,
         None => false,

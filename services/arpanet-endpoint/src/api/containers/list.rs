@@ -160,7 +160,11 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     if let Some(project) =
         command::project_of(&filters).filter(|_| viewer == Viewer::Compose || client.is_compose())
     {
-        api.commands.prepare_list(project, client).await;
+        let can_act = viewer == Viewer::Compose && client.is_compose();
+        if can_act && command::precedes_starts(&filters) {
+            Box::pin(api.commands.end_creations(client)).await?;
+        }
+        api.commands.prepare_list(project, client, can_act).await;
     }
     let cluster_filters = ClusterFilters::take(inventories, &mut filters).await?;
     // An engine would count hidden keepers towards the limit, so the endpoint applies the limit itself.

@@ -11,9 +11,10 @@ use crate::services::revisions::images::TAG_PREFIX;
 use crate::transport::Engine;
 
 /// The labels that only repeat the request, or that only nodes need.
-const HIDDEN_LABELS: [&str; 10] = [
+const HIDDEN_LABELS: [&str; 11] = [
     labels::CALLER,
     labels::REPLICA,
+    labels::REPLACES,
     labels::SIDECARS,
     labels::FORMER_IDS,
     labels::REQUEST,

@@ -91,12 +91,20 @@ impl<'a> Withdrawal<'a> {
         let peers = peers_of(&nodes, container);
         let known = nodes.container(container.id());
         let is_expected = known.is_some_and(|(_, known)| known.state().is_expected());
+        // The two names of a renamed service have the same clients.
+        let has_counterpart = nodes.containers().any(|other| {
+            (other.takes_over_from(container)
+                || container.takes_over_from(other)
+                || other.labels().has_ports_of(container.labels()))
+                && other.is_serving()
+                && other.id != container.id()
+        });
         let has_working_peer = peers.iter().any(|other| is_working(&nodes, &other.id));
         Self {
             inventories,
             site,
             container,
-            has_peers: !peers.is_empty(),
+            has_peers: !peers.is_empty() || has_counterpart,
             must_return: is_working(&nodes, container.id()) || (is_expected && has_working_peer),
         }
     }

@@ -1,10 +1,12 @@
-//! Keeps the end of the log of each container that a deploy removes, for `arpanet2 logs --previous` and `--failed`.
+//! Keeps the end of the log of each container that crashes or that a deploy removes, for `arpanet2 logs --previous` and `--failed`.
 //!
 //! The id of a file begins with a hash of its service and its revision, so no file must be read to select it.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
+use arpanet_core::application::ServingState;
 use arpanet_core::deployment::{LogLine, PastVersion};
 use arpanet_core::runtime::LogOptions;
 use serde::{Deserialize, Serialize};
@@ -16,6 +18,7 @@ use crate::model::{
     stable_hash,
 };
 use crate::services::Services;
+use crate::services::reconciler::{Duty, Wake};
 use crate::transport::store::{self, Stored};
 use crate::transport::{Site, peer_requests};
 
@@ -67,22 +70,65 @@ pub(super) async fn save(
     if known.is_unstarted() || (others.is_empty() && !is_failed) {
         return false;
     }
+    let version = if is_failed { FAILED } else { &revision };
+    write(&services.site, known, version).await;
+    true
+}
+
+/// Stores the log of a container under a `version`, unless that has the log of a later container of the replica.
+async fn write(site: &Site, known: &ContainerSummary, version: &str) {
     let replica = split_temporary_of(&known.name, known.labels())
         .map_or(known.replica().as_str(), |(_, replica)| replica);
-    let version = if is_failed { FAILED } else { &revision };
-    let id = prefix(&service.to_string(), version) + &hash(replica);
-    let site = &services.site;
+    let id = prefix(&known.unit().to_string(), version) + &hash(replica);
+    let stored = store::read::<PastLog>(site, Stored::Log, &id).await;
+    if matches!(stored, Ok(Some(log)) if log.placed_at > known.placed_at()) {
+        return;
+    }
     let reading = read_end(site, &known.id, replica);
     if let Ok(lines) = site.local.within(READ_TIMEOUT, reading).await {
         let log = PastLog {
             replica: replica.to_owned(),
-            revision,
+            revision: known.revision(),
             placed_at: known.placed_at(),
             lines,
         };
         let _ = store::write(site, Stored::Log, &id, &log).await;
     }
-    true
+}
+
+/// Returns the replicas of this node that have failed by themselves, such as a migration. No deploy rolls them back.
+fn crashed(site: &Site) -> Vec<ContainerSummary> {
+    let has_crashed = |known: &&ContainerSummary| {
+        [ServingState::Crashed, ServingState::Restarting].contains(&known.state())
+            && !(known.is_unstarted() || known.is_interrupted())
+            && known.place() == Place::Current
+            && known.managed_service().is_some()
+    };
+    Vec::from_iter(
+        site.inventory()
+            .containers
+            .values()
+            .filter(has_crashed)
+            .cloned(),
+    )
+}
+
+/// Saves the log of each crashed replica at once. At its removal, it looks like one that a command has stopped.
+#[derive(Debug, Default)]
+pub(crate) struct CrashLogs {
+    saved: Vec<ContainerSummary>,
+}
+
+impl Duty for CrashLogs {
+    async fn pass(&mut self, services: &Arc<Services>) -> Wake {
+        let earlier = std::mem::replace(&mut self.saved, crashed(&services.site));
+        for known in &self.saved {
+            if !earlier.contains(known) {
+                write(&services.site, known, FAILED).await;
+            }
+        }
+        Wake::AtLocalChange(None)
+    }
 }
 
 async fn read_end(site: &Site, id: &ContainerId, replica: &str) -> Result<Vec<LogLine>> {
@@ -107,6 +153,12 @@ pub(crate) async fn read(
     site: &Site,
     ReadPastLogs { service, revision }: ReadPastLogs,
 ) -> Vec<PastLog> {
+    // The request can follow the crash immediately.
+    for known in crashed(site) {
+        if revision == FAILED && known.unit().to_string() == service {
+            write(site, &known, FAILED).await;
+        }
+    }
     let (start, mut logs) = (prefix(&service, &revision), Vec::new());
     let ids = store::list(site, Stored::Log, None).await;
     for id in ids.iter().filter(|id| id.starts_with(&start)) {

@@ -8,15 +8,17 @@ use arpanet_core::NodeAddr;
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::orphans::HeldReplica;
 use crate::api::compose::Client;
 use crate::api::compose::runs::Runs;
-use crate::docker::labels::Dependency;
 use crate::docker::{
     Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf, ContainerName,
     ContainerNameBuf, Labels, Settings, Status, labels,
 };
 use crate::error::Error;
-use crate::model::{AnyContainer, ContainerSummary, Defect, Generation, means, split_temporary};
+use crate::model::{
+    AnyContainer, ContainerSummary, Defect, Generation, ServiceId, means, split_temporary,
+};
 use crate::services::aside;
 use crate::transport::{Nodes, OpenCall, RECONNECTION_TIME};
 
@@ -101,6 +103,18 @@ impl Part {
         self.labels().get(labels::SERVICE)
     }
 
+    pub(super) fn is_sidecar_of(&self, other: &Self) -> bool {
+        self.owner
+            .as_ref()
+            .is_some_and(|owner| owner.id == other.id)
+    }
+
+    /// Whether Compose stops it when it replaces the other container.
+    pub(super) fn restarts_with(&self, other: &Self) -> bool {
+        let mut dependencies = self.labels().dependencies();
+        dependencies.any(|dependency| dependency.restarts && dependency.service == other.service())
+    }
+
     pub(super) fn depends_on(&self, services: &BTreeSet<String>) -> bool {
         self.labels()
             .dependencies()
@@ -150,6 +164,13 @@ pub(super) struct Journal {
     pub(super) stopped: BTreeMap<ContainerNameBuf, Stopped>,
     /// In the order of their creation, so each follows its dependencies.
     pub(super) created: Vec<Created>,
+    /// The replicas that can be [orphans](super::orphans).
+    pub(super) held: Vec<HeldReplica>,
+    /// The services that had never run before the command.
+    pub(super) new_services: BTreeSet<ServiceId>,
+    /// Whether it is an `up` that removes orphans, and creates nothing.
+    pub(super) only_removes: bool,
+    pub(super) begun: Instant,
     /// The ports at which the predecessors that stop first have listened, by the names of their replicas.
     pub(super) listeners: BTreeMap<ContainerNameBuf, BTreeSet<u16>>,
     /// The keys of the containers whose start has been requested.
@@ -181,7 +202,7 @@ pub(super) struct Journal {
     pub(super) last_activity: Instant,
     /// The clients that have taken a step. The nodes of their containers wait as long as these calls are open.
     pub(super) calls: BTreeMap<Client, OpenCall>,
-    runs: Arc<Runs>,
+    pub(super) runs: Arc<Runs>,
     /// Whether its client has left without an error. The successors that have not started then stay.
     pub(super) is_interrupted: bool,
     pub(super) is_watched: bool,
@@ -197,6 +218,10 @@ impl Journal {
         Self {
             stopped: BTreeMap::new(),
             created: Vec::new(),
+            held: Vec::new(),
+            new_services: BTreeSet::new(),
+            only_removes: false,
+            begun: Instant::now(),
             listeners: BTreeMap::new(),
             requested: BTreeSet::new(),
             started: BTreeSet::new(),
@@ -243,7 +268,7 @@ impl Journal {
         self.activities == 0 && self.last_activity.elapsed() >= time
     }
 
-    fn is_connected(&self) -> bool {
+    pub(super) fn is_connected(&self) -> bool {
         self.calls
             .keys()
             .any(|client| self.runs.is_connected(*client))
@@ -291,7 +316,6 @@ impl Journal {
     }
 
     /// Returns the result of the command at its end. An `up` that is interrupted before its first start looks like `compose create`.
-    #[expect(dead_code)]
     pub(super) fn outcome(&self, nodes: &Nodes) -> Outcome {
         let has_started = !self.requested.is_empty() || !self.started.is_empty();
         match self.failure {
@@ -300,6 +324,23 @@ impl Journal {
             None if has_started => Outcome::Failed,
             _ => Outcome::Other,
         }
+    }
+
+    /// Whether the command has orphans, and must remove them if it ends now. `compose create` ends without a start.
+    pub(super) fn can_remove_orphans(&self, nodes: &Nodes) -> bool {
+        !self.held.is_empty()
+            && self.held.iter().all(|held| held.is_removed)
+            && ((self.created.is_empty() && self.failure.is_none())
+                || self.outcome(nodes) == Outcome::Deployed)
+    }
+
+    /// Whether a new container might replace an orphan: it belongs to a new service, and is no job.
+    pub(super) fn takes_over(&self, new: &Part) -> bool {
+        !self.held.is_empty()
+            && self
+                .new_services
+                .contains(&ServiceId::of(&new.replica, new.labels()))
+            && !self.jobs().contains(new.service())
     }
 
     /// Whether the client has missed its next poll of a container, but is still connected and can continue.
@@ -344,17 +385,13 @@ impl Journal {
 
     /// Iterates over the containers without a successor that the client has stopped for the replacement of a dependency.
     pub(super) fn stopped_dependents(&self) -> impl Iterator<Item = &Part> + Clone {
-        let is_replaced = |other: Dependency<'_>| {
-            other.restarts
-                && self
-                    .created
-                    .iter()
-                    .any(|new| new.part.service() == other.service)
-        };
         let stopped = self.stopped.values().map(|own| &own.part);
-        stopped.filter(move |part| {
-            self.successor_of(part).is_none() && part.labels().dependencies().any(is_replaced)
-        })
+        stopped.filter(|part| self.successor_of(part).is_none() && self.restarts(part))
+    }
+
+    /// Whether the client restarts a container, because it has replaced a dependency of that.
+    pub(super) fn restarts(&self, part: &Part) -> bool {
+        self.created.iter().any(|new| part.restarts_with(&new.part))
     }
 
     /// Returns the services for whose end one of its containers waits.
@@ -388,7 +425,9 @@ impl Journal {
 
     /// Whether the client has requested its last start, and all have ended.
     pub(super) fn has_started_all(&self, nodes: &Nodes) -> bool {
-        !self.requested.is_empty() && self.deploys.is_empty() && self.waiting(nodes).is_empty()
+        (self.only_removes || !self.requested.is_empty())
+            && self.deploys.is_empty()
+            && self.waiting(nodes).is_empty()
     }
 
     /// Whether the deploy of a container delays the start of another service.

@@ -2,15 +2,18 @@
 //!
 //! Compose stops and removes the old containers before it starts any new one, and starts nothing more after an error. So the endpoint keeps
 //! a [`journal`], only sets those containers [aside](crate::services::aside), and can [`undo`] that. [`starts`] keeps a deploy from
-//! delaying the other services.
+//! delaying the other services. The [`orphans`] of a renamed service stay until its [`takeover`], and [`readers`] pause an undo.
 //!
 //! Compose reports no result. A command has failed if a request has, or if its client leaves before it has started all containers, or
 //! while one that it waits for is not ready. If the entry node loses the journal, another one [recovers](recovery) it from the containers.
 
 mod journal;
+mod orphans;
+mod readers;
 pub(in crate::api) mod recovery;
 mod registry;
 pub(in crate::api) mod starts;
+mod takeover;
 mod undo;
 
 use std::collections::BTreeSet;
@@ -22,6 +25,8 @@ use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::journal::{Created, Journal, Part, Stopped};
+use self::orphans::HeldReplica;
+pub(crate) use self::readers::PauseUndo;
 pub(crate) use self::registry::Commands;
 use super::Client;
 use crate::decisions::overlap::requested_order;
@@ -45,6 +50,12 @@ pub(in crate::api) fn project_of(filters: &Filters) -> Option<&str> {
         .filter(|_| !is_for_hooks)
 }
 
+/// Whether these are the filters of the list with which Compose begins its starts. Its other lists also require the hash of a service.
+pub(in crate::api) fn precedes_starts(filters: &Filters) -> bool {
+    let all = filters.get("label");
+    all.len() == 2 && all.contains(&format!("{}=False", labels::ONE_OFF))
+}
+
 /// One run of Compose for a project.
 #[derive(Debug)]
 pub(in crate::api) struct Command {
@@ -53,6 +64,8 @@ pub(in crate::api) struct Command {
     journal: Mutex<Journal>,
     /// Each step of the client shares this, and an undo has it alone.
     turn: Arc<RwLock<()>>,
+    /// An undo holds this lock. Each further reference [pauses](readers) the undo.
+    undo_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Counts as an activity of a command's client until it is dropped.
@@ -70,17 +83,24 @@ impl Drop for Activity {
 #[derive(Debug)]
 pub(in crate::api) struct Step {
     activity: Activity,
+    client: Client,
     pub(in crate::api) caller: Caller,
     _turn: OwnedRwLockReadGuard<()>,
 }
 
 impl Command {
-    fn new(inventories: Arc<Inventories>, project: &str, journal: Journal) -> Arc<Self> {
+    fn new(
+        inventories: Arc<Inventories>,
+        project: &str,
+        journal: Journal,
+        undo_lock: Arc<tokio::sync::Mutex<()>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             inventories,
             project: project.to_owned(),
             journal: Mutex::new(journal),
             turn: Arc::default(),
+            undo_lock,
         })
     }
 
@@ -95,20 +115,26 @@ impl Command {
     async fn begin_step(self: &Arc<Self>, client: Client) -> Result<Step> {
         let site = &self.inventories.site;
         let open_call = || site.open_call(client.new_caller(site.local.node));
-        let caller = self
-            .journal
-            .lock()
-            .calls
-            .entry(client)
-            .or_insert_with(open_call)
-            .caller
-            .clone();
+        let caller = {
+            let mut journal = self.journal.lock();
+            // The file of the next run can have the orphans of an interrupted one again.
+            if client.is_compose() && !journal.has_run(client) && !journal.is_connected() {
+                (journal.held, journal.begun) = (Vec::new(), Instant::now());
+            }
+            journal
+                .calls
+                .entry(client)
+                .or_insert_with(open_call)
+                .caller
+                .clone()
+        };
         let activity = self.begin_activity();
         let _turn = Arc::clone(&self.turn).read_owned().await;
         let failure = self.journal.lock().failure.clone();
         failure.map_or(
             Ok(Step {
                 activity,
+                client,
                 caller,
                 _turn,
             }),
@@ -146,6 +172,9 @@ impl Command {
             journal.failure.clone()
         };
         let undone = self.inventories.site.complete(async move {
+            while command.is_paused() {
+                sleep(POLL_INTERVAL).await;
+            }
             undo::undo(&command).await;
             Ok(())
         });
@@ -153,7 +182,7 @@ impl Command {
         first.unwrap_or_else(|| error.clone())
     }
 
-    /// Waits for the undo of the command if it has failed, or will have after [`journal::QUIET_TIME`].
+    /// Waits for the undo of the command if it has failed, or will have after [`journal::QUIET_TIME`]. Also waits for a removal of orphans that is due.
     async fn wait_for_undo(self: &Arc<Self>) {
         let since = self.journal.lock().last_activity;
         let is_undecided = |journal: &Journal| {
@@ -163,7 +192,12 @@ impl Command {
                 && journal.has_client()
                 && !journal.is_stalled()
         };
-        while is_undecided(&self.journal.lock()) {
+        let is_ending = |journal: &Journal| {
+            !(journal.is_over || journal.is_connected())
+                && journal.can_remove_orphans(&self.inventories.site.nodes())
+        };
+        let must_wait = |journal: &Journal| is_undecided(journal) || is_ending(journal);
+        while must_wait(&self.journal.lock()) {
             sleep(POLL_INTERVAL).await;
         }
         if self.journal.lock().needs_undo {
@@ -217,13 +251,22 @@ impl Step {
             return false;
         } else if container.status() == Status::Running && container.place() == Place::Current {
             let part = Part::of(&nodes, engine.node, container);
+            let has_data = !container.data().is_empty();
+            let mut serving = journal
+                .held
+                .iter()
+                .filter(|held| held.is_removed && !held.is_exclusive());
+            let is_resumed = !has_data
+                && requested_order(part.labels()) != Some(false)
+                && serving.any(|orphan| part.is_sidecar_of(&orphan.part));
             let stopped = Stopped {
                 part,
-                has_data: !container.data().is_empty(),
+                has_data,
                 is_aside: false,
-                is_resumed: false,
+                is_resumed,
             };
             journal.stopped.insert(container.name().to_owned(), stopped);
+            return !is_resumed;
         }
         true
     }
@@ -273,7 +316,7 @@ impl Step {
         new: &creation::Created,
         predecessor: Option<String>,
         listeners: BTreeSet<u16>,
-    ) {
+    ) -> Result<()> {
         let (command, plan) = (self.command(), &new.plan);
         let nodes = command.inventories.site.nodes();
         let part = Part::new(
@@ -292,7 +335,9 @@ impl Step {
                     .as_ref()
                     .is_some_and(|start| owner.starts_with(start))
         };
-        let mut sidecars = Vec::new();
+        let (mut sidecars, stops_first) = (Vec::new(), !part.labels().has(labels::GENERATION));
+        let is_predecessor =
+            |held: &HeldReplica| !held.is_removed && held.part.replica == part.replica;
         {
             let mut journal = command.journal.lock();
             // The client of an earlier version has left, and the failure of its deploy would now be reported to this one.
@@ -304,9 +349,18 @@ impl Step {
                 .retain(|earlier| earlier.part.replica != part.replica);
             journal.listeners.insert(part.replica.clone(), listeners);
             journal.created.push(Created {
-                part,
+                part: part.clone(),
                 predecessor: predecessor.clone(),
             });
+        }
+        self.release(|held| {
+            (stops_first && is_predecessor(held))
+                || (!held.is_removed && held.part.restarts_with(&part))
+        })
+        .await?;
+        {
+            let mut journal = command.journal.lock();
+            journal.held.retain(|held| !is_predecessor(held));
             for own in journal.stopped.values_mut() {
                 let may_overlap =
                     !own.has_data && requested_order(own.part.labels()) != Some(false);
@@ -329,5 +383,6 @@ impl Step {
                 let _ = engine.start(&id).await;
             }
         }
+        Ok(())
     }
 }

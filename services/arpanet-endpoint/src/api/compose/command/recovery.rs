@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::model::{AnyContainer, Caller, ContainerSummary, Place, RunState, split_temporary_of};
 use crate::services::Services;
 use crate::services::reconciler::{self, Duty, Wake};
-use crate::transport::{ClusterLock, Selection};
+use crate::transport::{ClusterLock, LocalLock, Selection};
 
 /// Most commands end within this time, so their entry node is never asked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -82,11 +82,18 @@ fn find_unfinished(services: &Services) -> BTreeSet<CommandId> {
                 || new.predecessor().is_some_and(|id| known.id.starts_with(id))
                 || (is_dependent() && is_stopped_by(services, *known, caller))
         };
-        idle.iter().any(waits_for_it) || aside.iter().any(|replica| new.name.ends_with(replica))
+        let is_displaced = |old: &ContainerSummary| {
+            new.takes_over_from(old)
+                && (old.is_stopped_by_command() || new.generation().is_some())
+                && run_state(services, old) == Some(RunState::Running)
+        };
+        idle.iter().any(waits_for_it)
+            || inventory.containers.values().any(is_displaced)
+            || aside.iter().any(|replica| new.name.ends_with(replica))
     };
     let candidates = nodes
         .containers()
-        .filter(|_| !(idle.is_empty() && aside.is_empty()));
+        .filter(|new| !(idle.is_empty() && aside.is_empty()) || new.labels().has(labels::REPLACES));
     let commands = candidates.filter_map(|new| {
         let caller = Caller::of(new.labels())
             .filter(|caller| !caller.kind.is_api() && is_unfinished(new, caller))?;
@@ -111,8 +118,23 @@ async fn recover(services: &Services, project: &str, caller: &Caller) -> Result<
         .site
         .lock(ClusterLock::Recovery(project.to_owned()))
         .await?;
+    let undo_lock = services.site.mutex(LocalLock::Recovery(project));
+    while Arc::strong_count(&undo_lock) > 1 {
+        sleep(POLL_INTERVAL).await;
+    }
     let journal = read_journal(services, project, caller).await?;
-    let command = Command::new(Arc::clone(&services.inventories), project, journal);
+    let command = Command::new(
+        Arc::clone(&services.inventories),
+        project,
+        journal,
+        undo_lock,
+    );
+    let nodes = services.site.nodes();
+    for new in Vec::from_iter(nodes.containers()) {
+        if new.labels().has(labels::REPLACES) && Caller::of(new.labels()).as_ref() == Some(caller) {
+            command.adopt_orphans(new).await;
+        }
+    }
     command.watch();
     while !command.journal.lock().is_over {
         sleep(POLL_INTERVAL).await;

@@ -35,7 +35,7 @@ impl Commands {
         }
     }
 
-    fn all(&self) -> BTreeMap<String, Arc<Command>> {
+    pub(super) fn all(&self) -> BTreeMap<String, Arc<Command>> {
         let mut all = self.by_project.lock();
         all.retain(|_, command| !command.journal.lock().is_over);
         all.clone()
@@ -57,6 +57,7 @@ impl Commands {
             Arc::clone(&self.inventories),
             project,
             Journal::new(Arc::clone(&self.runs)),
+            Arc::default(),
         );
         // A container outside of a project has a command of its own.
         if !project.is_empty()
@@ -270,18 +271,8 @@ impl Commands {
         true
     }
 
-    /// Waits until a list of a project shows the result of its command. Only the command's own client ends that.
-    pub(in crate::api) async fn prepare_list(&self, project: &str, client: Client) {
-        if !self.end_own(project, client).await
-            && let Some(command) = self.all().remove(project)
-        {
-            self.wait(async move { command.wait_for_undo().await })
-                .await;
-        }
-    }
-
     /// Runs a task to its end, and waits for at most [`UNDO_TIMEOUT`].
-    async fn wait(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(super) async fn wait(&self, task: impl Future<Output = ()> + Send + 'static) {
         let task = self.inventories.site.complete(task.map(Ok));
         let _ = timeout(UNDO_TIMEOUT, task).await;
     }

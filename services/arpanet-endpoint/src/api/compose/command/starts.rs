@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::journal::{Created, Journal, Part, Progress};
-use super::{Command, Commands, POLL_INTERVAL};
+use super::{Command, Commands, POLL_INTERVAL, takeover};
 use crate::api::compose::Client;
 use crate::docker::{Container, ContainerId, Status, labels};
 use crate::error::{Error, Fault, Result};
@@ -40,16 +40,18 @@ pub(in crate::api) async fn start(
     let live = Inspected::new(inventories, engine, container);
     let former = addresses::for_first_start(container);
     let is_deploy = container.place() == Place::Next || container.workload().has_derived();
+    let takes_over = all_labels.has(labels::REPLACES) && container.status() == Status::Created;
     let command = match commands
         .find(all_labels, client)
         .filter(|_| !all_labels.is_one_off())
     {
         Some(command) => command,
-        None if is_deploy => commands.begin(all_labels.get(labels::PROJECT)),
+        None if is_deploy || takes_over => commands.begin(all_labels.get(labels::PROJECT)),
         None => return live.start(&former, parameters).await,
     };
     let _activity = command.begin_activity();
     let step = command.begin_step(client).await?;
+    Box::pin(command.make_room(container)).await?;
     if all_labels.is_hook() {
         let started = live.start(&former, parameters).await;
         if started.is_ok() {
@@ -84,7 +86,9 @@ pub(in crate::api) async fn start(
         command.adopt_dependents(container).await;
         Box::pin(command.deploy(engine, container)).await?;
     }
-    command.wait_if_last().await.map(|()| change)
+    command.wait_if_last().await?;
+    Box::pin(command.complete_takeover_if_ready()).await?;
+    Ok(change)
 }
 
 /// Starts a successor that can run beside its predecessor, before its turn. It gets no traffic until then. Returns whether it runs.
@@ -128,7 +132,7 @@ impl Command {
         self.journal.lock().failure.clone().unwrap_or(error)
     }
 
-    /// Undoes the command if a container crashes after it has replaced a running one. The trial counts as a detached deploy.
+    /// Undoes the command if a container crashes after it has replaced a running one, or an orphan. The trial counts as a detached deploy.
     ///
     /// A predecessor with data has been removed already, and a sidecar is on trial with its owner. Without a predecessor that can return,
     /// only the label `arpanet.update.monitor` causes a trial.
@@ -142,7 +146,9 @@ impl Command {
             .is_some_and(|old| old.is_aside && old.part.owner.is_none());
         let is_monitored = container.labels().is_set(label::UPDATE_MONITOR)
             && container.status() == Status::Created;
-        if !(can_return || is_monitored) || journal.jobs().contains(&*service) {
+        let part = Part::of(&self.inventories.site.nodes(), engine.node, container);
+        let takes_over = journal.takes_over(&part);
+        if !(can_return || takes_over || is_monitored) || journal.jobs().contains(&*service) {
             return;
         }
         journal
@@ -155,8 +161,11 @@ impl Command {
         let (command, engine, container) = (Arc::clone(self), engine.clone(), container.clone());
         self.inventories.site.spawn(async move {
             let (site, unit) = (&command.inventories.site, container.unit());
-            let crash = match readiness::watch_for_crash(&engine, container.id(), &listeners).await
-            {
+            let mut verdict = readiness::watch_for_crash(&engine, container.id(), &listeners).await;
+            if takes_over && verdict == Ok(Ok(())) {
+                verdict = takeover::wait_for_check(&engine, container.id()).await;
+            }
+            let crash = match verdict {
                 Ok(Err(cause)) => Some(format!("{} on {} {cause}", container.name(), engine.name)),
                 _ => monitor::watch(site, &[&key])
                     .await
@@ -173,6 +182,7 @@ impl Command {
                         Fault::RolledBack,
                         format!("the new version of {unit} was rolled back: {crash}"),
                     ),
+                    false if takes_over => takeover::failure(&container, &crash),
                     false if container.data().is_empty() => Error::conflict(crash),
                     false => Error::conflict(crash).with_hint(monitor::DATA_HINT),
                 });
@@ -369,7 +379,12 @@ impl Command {
         // One that has not run before can be a job that only prepares the namespaces.
         let needs_verdict = {
             let mut journal = self.journal.lock();
-            journal.stopped.contains_key(&sidecar.replica)
+            let mut orphans = journal
+                .held
+                .iter()
+                .filter(|held| held.inspected.is_running());
+            (journal.stopped.contains_key(&sidecar.replica)
+                || orphans.any(|held| held.part.owner.is_some()))
                 && journal.verified.insert(key.to_owned())
         };
         match site.nodes().engine(sidecar.node).filter(|_| needs_verdict) {

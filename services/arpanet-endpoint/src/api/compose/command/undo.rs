@@ -25,6 +25,12 @@ use crate::transport::{Engine, Nodes, Parameters, RemovalOptions};
 
 /// Ends a command. A second call does nothing.
 pub(super) async fn finish(command: &Command) {
+    let nodes = command.inventories.site.nodes();
+    if command.journal.lock().can_remove_orphans(&nodes)
+        && Box::pin(command.complete_takeover()).await.is_err()
+    {
+        Box::pin(undo(command)).await;
+    }
     let _turn = command.turn.write().await;
     if std::mem::replace(&mut command.journal.lock().is_finished, true) {
         return;
@@ -74,6 +80,10 @@ async fn discard(command: &Command, stopped: &Stopped) {
 
 /// Applies the undo as far as it is due. Containers with data wait until no job of the command runs, which could be a migration of that data.
 pub(super) async fn undo(command: &Command) {
+    let _lock = command.undo_lock.lock().await;
+    if command.is_paused() {
+        return;
+    }
     let _turn = command.turn.write().await;
     let nodes = command.inventories.site.nodes();
     let (mut parts, has_job) = {
@@ -94,6 +104,12 @@ pub(super) async fn undo(command: &Command) {
         )
     };
     let mut delayed = BTreeSet::new();
+    match Box::pin(command.undo_takeover(has_job)).await {
+        Ok(is_complete) => command.journal.lock().needs_undo |= !is_complete,
+        Err(error) => {
+            tracing::warn!(fault = ?error.fault, "could not remove a new service after a failed command of Compose")
+        }
+    }
     // A container can still be in its grace period, which must not delay the others.
     let is_stopping = |replica: &ContainerNameBuf| {
         let stopped = command
@@ -155,7 +171,7 @@ fn has_running_job(journal: &Journal, nodes: &Nodes) -> bool {
 }
 
 /// Inspects a container by its key, because a prune can have changed its id.
-async fn find(nodes: &Nodes, part: &Part) -> Result<Option<(Engine, Container)>> {
+pub(super) async fn find(nodes: &Nodes, part: &Part) -> Result<Option<(Engine, Container)>> {
     let engine = nodes.live_engine(part.node)?;
     let id = engine
         .restore(part.key())
@@ -168,7 +184,7 @@ async fn find(nodes: &Nodes, part: &Part) -> Result<Option<(Engine, Container)>>
 /// Starts a container again, unless its successor stays.
 async fn restore(command: &Command, stopped: &Stopped, successor: Option<&Part>) -> Result<()> {
     let (nodes, old) = (command.inventories.site.nodes(), &stopped.part);
-    if is_stopped_by_other(command, old) {
+    if is_stopped_by_other(command, old) || is_deployed_by_other(command, old, successor) {
         return Ok(());
     }
     let is_lost = |new: &&Part| {
@@ -258,6 +274,19 @@ fn is_stopped_by_other(command: &Command, old: &Part) -> bool {
         .parse(labels::NUMBER)
         .and_then(|number| desired.run_state(number));
     matches!(state, Some(RunState::Stopped(digest)) if callers.all(|caller| caller.digest() != digest))
+}
+
+/// Whether a later command has given a replica another container, or has started its successor.
+fn is_deployed_by_other(command: &Command, old: &Part, successor: Option<&Part>) -> bool {
+    let (nodes, journal) = (command.inventories.site.nodes(), command.journal.lock());
+    let is_own_start = |key| journal.requested.contains(key) || journal.started.contains(key);
+    let mut others = nodes
+        .containers()
+        .filter(|known| known.name == old.replica && known.key() != old.key());
+    others.any(|known| match successor {
+        Some(new) if new.key() == known.key() => known.is_running && !is_own_start(new.key()),
+        _ => Some(known.placed_at()) > labels::time_of_id(successor.unwrap_or(old).key()),
+    })
 }
 
 /// Lets an inspected successor wait for a later start, if the command was interrupted. Returns whether it does.
@@ -361,7 +390,7 @@ async fn rejoin(command: &Command, sidecar: &Part) -> Result<Option<ContainerIdB
         .map(Some)
 }
 
-async fn start(
+pub(super) async fn start(
     command: &Command,
     engine: &Engine,
     id: &ContainerId,

@@ -123,6 +123,7 @@ pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Respo
         Restore(Restore { key }) => site.complete(async move { spares::find(&own_inventories, &key).await }).await?,
         ReleaseKeepers(_) => {
             custody::release(services).await;
+            revisions::images::protect_earlier(services).await;
             aside::remove_obsolete(services).await;
             site.complete(standby::release_unneeded(own_inventories)).await?
         },

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use arpanet_core::deployment::{Applied, ApplyEvent, ApplyRequest, ApplyStage, Operation};
+use arpanet_core::deployment::{Applied, ApplyEvent, ApplyRequest, ApplyStage, Operation, Release};
 use arpanet_core::network::Destination;
 use arpanet_core::runtime::RegistryCredentials;
 use arpanet_core::{Error, ErrorKind, Result};
@@ -10,13 +10,18 @@ use serde_json::json;
 
 use super::rollout::{Rollout, Scope, send_event};
 use super::spec::ValidSpec;
+use super::successors::Neighbours;
 use super::{
     Events, check_not_composed, check_releases, images, protection, provisions, spawn_operation,
     state,
 };
-use crate::model::{Caller, CallerKind, NUMBER_MARK, StoredRevision, data_of, policy, revision_of};
+use crate::model::{
+    Caller, CallerKind, NUMBER_MARK, ReleaseKind, RevisionNotes, StoredRevision, data_of, policy,
+    revision_of,
+};
 use crate::services::Services;
 use crate::services::replacement::listing;
+use crate::services::revisions::releases::NewRelease;
 use crate::transport::{ClusterLock, Lease, Site, store};
 
 /// Returns when it is this call's turn, and the service has the expected version.
@@ -26,6 +31,10 @@ pub(super) async fn begin(
 ) -> Result<Operation<ApplyEvent, Applied>> {
     let (site, mut valid) = (Arc::clone(&services.site), ValidSpec::new(request.spec)?);
     let service = valid.service();
+    request
+        .release
+        .as_deref()
+        .map_or(Ok(()), check_release_name)?;
     check_releases(&site)?;
     provisions::check_ingress(&site, &valid).await?;
     if let Some(router) = valid
@@ -72,10 +81,22 @@ pub(super) async fn begin(
             turn,
             request.credentials,
             request.confirm_data,
+            request.release,
             events,
         )
         .await
     }))
+}
+
+fn check_release_name(name: &str) -> Result<()> {
+    let limit = Release::MAX_NAME_BYTES;
+    if (1..=limit).contains(&name.len()) && !name.contains(char::is_control) {
+        return Ok(());
+    }
+    let message =
+        format!("the name of a release needs 1 to {limit} bytes, without control characters");
+    Err(Error::new(ErrorKind::InvalidInput, message)
+        .with_hint("use a version or the id of a commit, or omit release"))
 }
 
 /// `turn` is the lock between the writers of the service. A dry run has none.
@@ -85,6 +106,7 @@ async fn run(
     turn: Option<Lease>,
     credentials: Option<RegistryCredentials>,
     confirm_data: bool,
+    release: Option<String>,
     events: Events<ApplyEvent, Applied>,
 ) -> Result<Applied> {
     let (site, local) = (Arc::clone(&services.site), services.site.local.node);
@@ -99,7 +121,7 @@ async fn run(
     }
     let template = valid.template(&image.latest.id);
     let mounts = image.facts().mounts_with(&template.settings);
-    let revision = StoredRevision {
+    let mut revision = StoredRevision {
         id: revision_of(template.settings.labels()),
         number: 0,
         template: store::digest(&json!(template)),
@@ -113,7 +135,13 @@ async fn run(
         creator: template.needs_entry_node().then_some(local),
         image_nodes: Vec::new(),
         is_interrupted: false,
+        variant: 0,
+        notes: RevisionNotes::default(),
     };
+    let desired = services.inventories.desired(&valid.service());
+    revision.notes.changes = template
+        .changes(&site, &desired, &revision, desired.current())
+        .await;
     let rollout = Rollout {
         service: valid.service(),
         name_pattern: format!("{}{NUMBER_MARK}", valid.prefix()),
@@ -124,6 +152,7 @@ async fn run(
         },
         call: site.open_call(Caller::new(local, CallerKind::Api)),
         events: Some(events),
+        neighbours: Neighbours::default(),
         services,
         template,
         revision,
@@ -137,6 +166,9 @@ async fn run(
     };
     applied.warnings.splice(..0, warnings);
     if turn.is_some() {
+        NewRelease::of_service(&rollout.service, ReleaseKind::Deploy(release))
+            .store(&rollout.services.inventories)
+            .await?;
         let unprotected = protection::wait(&rollout.services.inventories, valid).await;
         applied.warnings.extend(unprotected);
     }

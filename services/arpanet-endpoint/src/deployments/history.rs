@@ -1,4 +1,4 @@
-//! Reads what the cluster keeps of the revisions of a service.
+//! Reads what the cluster keeps of the revisions of a service, and of the releases of a project.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,19 +7,59 @@ use arpanet_core::deployment::{LogLine, PastVersion, ServiceSpec};
 use arpanet_core::{Error, ErrorKind, Result};
 use tokio::time::{Instant, sleep};
 
-use super::{exists, missing, require_desired_states};
-use crate::model::{DesiredState, ServiceId};
+use super::{exists, missing, require};
+use crate::model::{Capability, DesiredState, Project, ServiceId};
 use crate::services::Services;
 use crate::services::revisions::logs::{FAILED, PastLog, ReadPastLogs};
-use crate::services::revisions::{custody, recorder};
+use crate::services::revisions::{custody, recorder, releases};
 use crate::transport::RETRY_INTERVAL;
 
 /// The time in which the revision of an `up` that has just ended enters the history.
 const RECORDING_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time in which the entry node notices the end of a command of Compose, and stores its release.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Waits for the result of a command of Compose that has just ended. If it is still under way, returns the name of its entry node.
+pub(super) async fn wait_for_command(services: &Services, project: &str) -> Result<Option<String>> {
+    let deadline = Instant::now() + COMMAND_TIMEOUT;
+    while services.inventories.has_releases()
+        && let Some(entry_node) = releases::find_command(&services.site, project).await?
+    {
+        if Instant::now() >= deadline {
+            return Ok(Some(entry_node));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+    Ok(None)
+}
+
+/// Returns a project that has a release.
+pub(super) fn read_project(services: &Services, name: &str) -> Result<Project> {
+    require(&services.site, Capability::INTENTS)?;
+    let project = services.inventories.project(name);
+    if !project.values().any(DesiredState::exists) {
+        Err(not_found(
+            format!("the project {name} does not exist"),
+            "GET /v1/deployments lists the services",
+        ))
+    } else if project.headers().is_empty() {
+        Err(not_found(
+            format!("the project {name} has no release yet"),
+            "it gets one with its next successful deploy",
+        ))
+    } else {
+        Ok(project)
+    }
+}
+
+pub(super) fn unknown_number(message: String, known: impl IntoIterator<Item = u64>) -> Error {
+    let numbers = Vec::from_iter(known.into_iter().map(|number| number.to_string()));
+    not_found(message, format!("choose one of {}", numbers.join(", ")))
+}
 
 /// Returns the desired state of a service that has a revision.
 pub(super) async fn read(services: &Services, service: &ServiceId) -> Result<DesiredState> {
-    require_desired_states(&services.site)?;
+    require(&services.site, Capability::DESIRED_STATE)?;
     let deadline = Instant::now() + RECORDING_TIMEOUT;
     let lacks_revision =
         || services.inventories.desired(service).current().is_none() && exists(services, service);
@@ -84,7 +124,7 @@ pub(super) async fn past_logs(
 ) -> Result<Vec<LogLine>> {
     let (revision, hint) = match version {
         PastVersion::Failed => {
-            require_desired_states(&services.site)?;
+            require(&services.site, Capability::DESIRED_STATE)?;
             (
                 FAILED.to_owned(),
                 "only a version that has failed during its deploy has one; after a rollback by command, request the previous log instead",

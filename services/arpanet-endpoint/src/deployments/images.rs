@@ -102,7 +102,7 @@ fn was_deployed(services: &Services, valid: &ValidSpec, image: &ClusterImage) ->
     let of_project = states
         .values()
         .filter(|state| state.service().project() == Some(&valid.project));
-    let mut revisions = of_project.flat_map(|state| state.history());
+    let mut revisions = of_project.flat_map(|state| state.deployed_revisions());
     revisions.any(|revision| revision.image_id == image.latest.id)
 }
 

@@ -59,7 +59,7 @@ impl Rollout {
             let containers = self.services.inventories.replicas_of(&nodes, service);
             !(containers.iter()).any(|known| current.is_superseded_on_data(known))
         };
-        match desired.current().filter(|own| own.id == self.revision.id) {
+        match desired.current().filter(|own| own.is_same(&self.revision)) {
             Some(current) if is_up_to_date(current) => Ok(None),
             None if is_deploy && !self.revision.has_data => Ok(None),
             None if is_deploy => {
@@ -139,7 +139,7 @@ impl Rollout {
         let is_due = self.revision.has_exclusive_data()
             && !created.is_empty()
             && desired.is_applied() == self.is_applied()
-            && (desired.current()).is_some_and(|current| current.id != self.revision.id);
+            && (desired.current()).is_some_and(|current| !current.is_same(&self.revision));
         if is_due {
             let revision = self.deployed_on(created.iter().map(|new| new.engine.node));
             self.store(Intent::StartOnData(&revision)).await?;
@@ -165,6 +165,19 @@ impl Rollout {
         if matches!(self.scope, Scope::Deploy { .. }) && self.events.is_some() && !is_unknown {
             // After a failure of this, an earlier revision only needs a confirmation.
             let _ = self.store(Intent::Acknowledge(&self.revision.id)).await;
+        }
+    }
+
+    /// Marks the revision if it has entered the history although its deploy has failed. A later success removes the mark.
+    pub(super) async fn store_result(&self, before: &DesiredState, has_failed: bool) {
+        let is_current = |state: &DesiredState| {
+            state
+                .current()
+                .is_some_and(|current| current.is_same(&self.revision))
+        };
+        if is_current(&self.desired()) && !(has_failed && is_current(before)) {
+            // The mark only informs, so its failure must not change the result.
+            let _ = self.store(Intent::SetFailed(has_failed)).await;
         }
     }
 
@@ -200,7 +213,7 @@ impl Rollout {
         let (shared, service) = (Arc::clone(&self.services), self.service.clone());
         services
             .site
-            .spawn(async move { custody::notify(&shared, &service).await });
+            .spawn(async move { custody::notify(&shared.inventories, &service).await });
         Ok(())
     }
 }

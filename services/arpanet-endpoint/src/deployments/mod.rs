@@ -6,7 +6,6 @@
 
 mod apply;
 mod command;
-mod confinement;
 mod creator;
 mod hints;
 mod history;
@@ -14,6 +13,7 @@ mod images;
 mod intents;
 mod leftovers;
 mod logs;
+mod project;
 mod protection;
 mod provisions;
 mod registries;
@@ -27,14 +27,15 @@ mod run_state;
 mod spec;
 mod state;
 mod successors;
+mod target;
 mod usage;
 
 use std::sync::Arc;
 
 use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, ExecRequest,
-    ImageArchive, LogLine, Operation, PastVersion, ReplicaUsage, Revision, RollbackRequest,
-    ServiceRemoval, ServiceSpec, Update, VolumeStatus,
+    ImageArchive, LogLine, Operation, PastVersion, ProjectRollback, Release, ReplicaUsage,
+    Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update, VolumeStatus,
 };
 use arpanet_core::runtime::{Exec, LogOptions, Mount, validate_image_name};
 use arpanet_core::{Error, ErrorKind, Result};
@@ -52,6 +53,8 @@ use crate::volumes;
 
 /// The events that wait for a slow caller. That is more than an `apply` of the largest service has.
 const QUEUED_EVENTS: usize = 4_096;
+/// No name in DNS is longer.
+const MAX_PROJECT_BYTES: usize = 253;
 
 /// Implements [`Deployments`] with the endpoint of one node.
 #[derive(Debug)]
@@ -124,6 +127,31 @@ impl Deployments for ServiceApi {
         let (services, service) = self.resolve(name)?;
         let target = Target::Earlier(request.clone());
         explain(rollback::begin(services, service, target)).await
+    }
+
+    async fn releases(&self, project: &str) -> Result<Vec<Release>> {
+        let (services, name) = (self.services()?, project_name(project)?);
+        explain(history::wait_for_command(&services, &name)).await?;
+        let project = history::read_project(&services, &name).map_err(hints::for_programs)?;
+        Ok(Vec::from_iter(
+            project
+                .headers()
+                .into_iter()
+                .map(|header| project.describe(header)),
+        ))
+    }
+
+    async fn rollback_project(
+        &self,
+        project: &str,
+        request: &RollbackRequest,
+    ) -> Result<Operation<ApplyEvent, ProjectRollback>> {
+        explain(project::begin(
+            self.services()?,
+            project_name(project)?,
+            request.clone(),
+        ))
+        .await
     }
 
     async fn past_logs(&self, name: &str, version: PastVersion) -> Result<Vec<LogLine>> {
@@ -249,6 +277,16 @@ impl Deployments for ServiceApi {
     }
 }
 
+/// Compose and `apply` both write the name of a project in lower case.
+fn project_name(text: &str) -> Result<String> {
+    if text.len() <= MAX_PROJECT_BYTES && ServiceSpec::split_name(&format!("{text}/web")).is_ok() {
+        return Ok(text.to_lowercase());
+    }
+    let message = format!("{:?} is not the name of a project", Error::sanitize(text));
+    Err(Error::new(ErrorKind::InvalidInput, message)
+        .with_hint("use the part of a service's name before the slash, such as shop"))
+}
+
 /// Runs a call, and gives its error a hint for programs.
 async fn explain<T, E: Into<Error>>(call: impl Future<Output = Result<T, E>>) -> Result<T> {
     call.await
@@ -261,15 +299,23 @@ pub(crate) fn start_duties(services: &Arc<Services>) {
     reconciler::run::<repair::Repairs>(services);
 }
 
-/// Fails unless the cluster [has desired states](crate::inventory::Inventories::has_desired_states).
-fn require_desired_states(site: &Site) -> Result<()> {
+/// Fails unless all nodes have the capability for revisions, or that for releases.
+fn require(site: &Site, capability: Capability) -> Result<()> {
     let nodes = site.nodes();
-    let is_earlier = |node: &&Node| node.is(|info| info.capability() < Capability::DESIRED_STATE);
+    let is_earlier = |node: &&Node| {
+        node.info()
+            .is_some_and(|info| info.capability() < capability)
+    };
     let Some(Node { name, .. }) = nodes.iter().find(is_earlier) else {
         return Ok(());
     };
+    let subject = if capability == Capability::DESIRED_STATE {
+        "revisions"
+    } else {
+        "releases"
+    };
     let message =
-        format!("the cluster stores no revisions while {name} has an earlier version of arpanet2");
+        format!("the cluster stores no {subject} while {name} has an earlier version of arpanet2");
     let error = Error::new(ErrorKind::Incompatible, message);
     Err(error.with_hint(format!("run arpanet2 upgrade on {name}")))
 }

@@ -3,20 +3,22 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use arpanet_core::deployment::ServiceRemoval;
+use arpanet_core::deployment::{ApplyEvent, ApplyStage, ServiceRemoval};
 use futures_util::future::join_all;
 
-use super::{check_not_composed, images, provisions};
+use super::rollout::send_event;
+use super::{Events, check_not_composed, images, provisions};
 use crate::decisions::ownership::is_foreign;
 use crate::docker::{Container, Labels, labels};
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Deferred;
 use crate::model::{
-    AnyContainer, ContainerSummary, DataKind, Intent, Removal, ServiceId, Transfer,
+    AnyContainer, ContainerSummary, DataKind, Intent, ReleaseKind, Removal, ServiceId, Transfer,
 };
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::ending::End;
-use crate::services::replacement::listing;
+use crate::services::replacement::{listing, members};
+use crate::services::revisions::releases::NewRelease;
 use crate::services::{Services, workloads};
 use crate::transport::{ClusterLock, Engine, Node, RemovalOptions, Selection};
 use crate::volumes;
@@ -89,6 +91,11 @@ pub(super) async fn remove(
     }
     Result::<()>::from_iter(join_all(removals).await)?;
     drop(driver);
+    if inventories.desired(&service).releases().latest().is_some() {
+        NewRelease::of_service(&service, ReleaseKind::Deploy(None))
+            .store(inventories)
+            .await?;
+    }
 
     // An earlier removal or update can have left volumes that no container mounts.
     let (project, mut foreign) = (service.project().unwrap_or_default(), BTreeSet::new());
@@ -120,6 +127,24 @@ pub(super) async fn remove(
         .extend(copies.into_iter().map(|(_, copy)| copy.name.0));
     report.removed.sort();
     Ok(report)
+}
+
+/// Removes all containers of a service, each after its last request. The volumes and the desired state stay.
+pub(super) async fn dismiss<T: Send>(
+    services: &Services,
+    service: &ServiceId,
+    events: &Events<ApplyEvent, T>,
+) -> Result<()> {
+    let inventories = &services.inventories;
+    let mut driver = Driver::lock(inventories, service.clone()).await?;
+    let all = driver.members().await?;
+    let dismissals = all.iter().map(|member| {
+        send_event(events, ApplyStage::Removing, &member.replica, member.node);
+        members::dismiss(inventories, member)
+    });
+    Result::<()>::from_iter(join_all(Vec::from_iter(dismissals)).await)?;
+    drop(driver);
+    workloads::complete_service(inventories, service).await
 }
 
 /// `with_volumes` concerns the anonymous ones.

@@ -2,20 +2,23 @@
 
 use std::sync::Arc;
 
-use arpanet_core::deployment::{Applied, ApplyEvent, Operation, RollbackRequest};
+use arpanet_core::deployment::{Applied, ApplyEvent, Operation, RollbackAction, RollbackRequest};
 use arpanet_core::{Error, ErrorKind, Result};
 
 use serde::{Deserialize, Serialize};
 
-use super::rollout::{Rollout, Scope};
+use super::rollout::{Rollout, Scope, empty_result};
 use super::spec::ValidSpec;
-use super::{
-    Events, apply, confinement, creator, history, require_desired_states, spawn_operation,
+use super::successors::Neighbours;
+use super::{Events, apply, creator, history, require, spawn_operation, state, target};
+use crate::model::{
+    AnyContainer, Caller, CallerKind, Capability, DesiredState, NUMBER_MARK, ReleaseKind,
+    ServiceId, ServiceVersion, StoredRevision,
 };
-use crate::model::{AnyContainer, Caller, CallerKind, DesiredState, ServiceId, StoredRevision};
 use crate::services::Services;
+use crate::services::revisions::releases::NewRelease;
 use crate::services::revisions::{custody, images, recorder};
-use crate::transport::{ClusterLock, peer_requests};
+use crate::transport::{ClusterLock, Lease, peer_requests};
 
 /// The kind, the message and the hint of an error.
 type Failure = (ErrorKind, String, Option<String>);
@@ -27,6 +30,8 @@ pub(crate) enum Target {
     Earlier(RollbackRequest),
     /// The current revision, with this number of replicas, or else with the present one.
     Current(Option<u32>),
+    /// A step of the rollback of a [project](super::project).
+    Planned(Box<ServiceVersion>, Neighbours),
 }
 
 peer_requests! {
@@ -41,61 +46,170 @@ pub(super) async fn begin(
     mut target: Target,
 ) -> Result<Operation<ApplyEvent, Applied>> {
     let site = Arc::clone(&services.site);
-    require_desired_states(&site)?;
+    match &target {
+        Target::Earlier(request) if request.image_only || request.dry_run => {
+            require(&site, Capability::INTENTS)?
+        }
+        _ => require(&site, Capability::DESIRED_STATE)?,
+    }
+    if matches!(target, Target::Earlier(_)) && !services.inventories.desired(&service).is_applied()
+    {
+        // The release of an `up` that has just ended must precede that of the rollback.
+        history::wait_for_command(&services, service.project().unwrap_or_default()).await?;
+    }
     let turn = site.lock(ClusterLock::Apply(service.clone())).await?;
     recorder::catch_up(&services, &service).await;
-    let desired = match target {
-        Target::Earlier(_) => history::read(&services, &service).await?,
-        Target::Current(_) => history::read_applied(&services, &service).await?,
+    let Some(version) = resolve(&services, &service, &mut target).await? else {
+        let mut applied = empty_result(&service);
+        applied.deployment =
+            state::get(&services.inventories, &service).unwrap_or(applied.deployment);
+        applied.warnings.push(format!(
+            "{service} is skipped, because it is a job, and a rollback never runs a job again"
+        ));
+        return Ok(Operation::ended(Ok(applied)));
     };
-    let (mut revision, replicas) = match &mut target {
-        Target::Earlier(request) => {
-            let revision = select(&services, &desired, request).await?;
-            request.to = Some(revision.number);
-            (
-                confinement::keep(&services, &desired, revision).await?,
-                None,
-            )
-        }
-        Target::Current(replicas) => (desired.history()[0].clone(), *replicas),
-    };
-    if let Some(engine) = creator::find(&services, &service, &revision)? {
+    if let Some(engine) = creator::find(&services, &service, &version.revision)? {
         let call = RollBack::with(service.to_string(), &target);
         return Ok(spawn_operation(&site, |_| async move {
             engine.ask(call).await?.map_err(from_failure)
         }));
     }
-    Ok(spawn_operation(&site, |events| async move {
-        let count = replicas.map_or_else(|| desired.numbers().count(), |count| count as usize);
-        let scope = match target {
-            Target::Earlier(request) => Scope::Deploy {
-                replicas: count,
-                confirm_data: request.confirm_data,
-            },
-            Target::Current(_) => Scope::Scale(count),
-        };
-        revision.node = services.site.local.node;
-        let rollout = Rollout::of_stored(services, &desired, revision, scope, Some(events)).await?;
-        let spec = rollout
-            .template
-            .spec
-            .clone()
-            .zip(replicas)
-            .map(|(spec, count)| spec.replicas(count));
-        let valid = spec.map(ValidSpec::new).transpose()?;
-        let mut applied = rollout.run(&turn).await?;
-        if let Some(valid) = &valid {
-            applied
-                .warnings
-                .extend(apply::warn_after_rollout(&rollout.services, valid).await);
-        }
-        if rollout.template.has_hook && !applied.changes.is_empty() {
-            applied.warnings.push(format!(
-                "the new containers of {service} lack the effects of its post_start hook"
-            ));
-        }
-        Ok(applied)
+    Ok(spawn_operation(&site, |events| {
+        run(services, service, target, version, turn, events)
     }))
+}
+
+/// Returns the version that a service gets, or `None` if it is skipped as a job. A rollback's request gets the number of that revision.
+async fn resolve(
+    services: &Services,
+    service: &ServiceId,
+    target: &mut Target,
+) -> Result<Option<ServiceVersion>> {
+    let desired = match target {
+        Target::Planned(version, _) => return Ok(Some(ServiceVersion::clone(version))),
+        Target::Current(None) => history::read_applied(services, service).await?,
+        _ => history::read(services, service).await?,
+    };
+    let mut version = desired.version().ok_or_else(|| super::missing(service))?;
+    if !desired.is_applied() || matches!(target, Target::Earlier(_)) {
+        check_no_deploy(services, service).await?;
+    }
+    let Target::Earlier(request) = target else {
+        if let Target::Current(Some(count)) = target {
+            version.replicas = *count as usize;
+        }
+        if !desired.is_applied() {
+            check_scalable(services, desired, &version).await?;
+        }
+        return Ok(Some(version));
+    };
+    version.revision = match select(services, &desired, request) {
+        Err(_) if desired.is_job(&version.revision) && request.to.is_none() => return Ok(None),
+        selected => selected?.clone(),
+    };
+    let number = *request.to.insert(version.revision.number);
+    let candidate = target::survey(services, desired, Some(version), request).await?;
+    match candidate.action(request) {
+        RollbackAction::SkipJob => Ok(None),
+        RollbackAction::NeedsConfirmation => {
+            let message = format!(
+                "{service} has data, which a later version can have converted, and which revision {number} could damage"
+            );
+            Err(Error::new(ErrorKind::Conflict, message)
+                .with_hint("back the data up, and confirm the rollback with confirm_data"))
+        }
+        _ => Ok(candidate.version().cloned()),
+    }
+}
+
+async fn check_scalable(
+    services: &Services,
+    desired: DesiredState,
+    version: &ServiceVersion,
+) -> Result<()> {
+    let (service, request) = (desired.service(), RollbackRequest::previous());
+    let candidate = target::survey(services, desired, Some(version.clone()), &request).await?;
+    let (cause, hint) = if candidate.is_job() {
+        ("it is a job, which would run again", "run it with Compose")
+    } else if version.replicas > 1 && !version.name_pattern.contains(NUMBER_MARK) {
+        (
+            "its container has a fixed name",
+            "remove container_name from the compose file, and deploy that",
+        )
+    } else {
+        return Ok(());
+    };
+    let message = format!("{service} cannot be scaled, because {cause}");
+    Err(Error::new(ErrorKind::Conflict, message).with_hint(hint))
+}
+
+async fn run(
+    services: Arc<Services>,
+    service: ServiceId,
+    target: Target,
+    version: ServiceVersion,
+    turn: Lease,
+    events: Events<ApplyEvent, Applied>,
+) -> Result<Applied> {
+    let ServiceVersion {
+        mut revision,
+        replicas,
+        name_pattern,
+    } = version;
+    let scope = match target {
+        Target::Current(_) => Scope::Scale(replicas),
+        // The plan has checked the confirmation.
+        _ => Scope::Deploy {
+            replicas,
+            confirm_data: true,
+        },
+    };
+    revision.node = services.site.local.node;
+    let (desired, nodes) = (
+        services.inventories.desired(&service),
+        services.site.nodes(),
+    );
+    let rejected = desired.rejected_by(
+        Some(&revision),
+        services.inventories.replicas_of(&nodes, &service),
+    );
+    let mut rollout = Rollout::of_stored(services, &desired, revision, scope, Some(events)).await?;
+    rollout.name_pattern = name_pattern;
+    let mut applied = match target {
+        Target::Earlier(request) if request.dry_run => rollout.preview().await?,
+        Target::Earlier(_) => {
+            let applied = rollout.run(&turn).await?;
+            if !applied.changes.is_empty() {
+                let mut release = NewRelease::of_service(&service, ReleaseKind::ServiceRollback);
+                release.rejected.insert(service.clone(), rejected);
+                release.store(&rollout.services.inventories).await?;
+            }
+            applied
+        }
+        Target::Current(count) => {
+            let spec = rollout.template.spec.clone().zip(count);
+            let valid = spec
+                .map(|(spec, count)| ValidSpec::new(spec.replicas(count)))
+                .transpose()?;
+            let mut applied = rollout.run(&turn).await?;
+            if let Some(valid) = &valid {
+                applied
+                    .warnings
+                    .extend(apply::warn_after_rollout(&rollout.services, valid).await);
+            }
+            applied
+        }
+        Target::Planned(_, neighbours) => {
+            rollout.neighbours = neighbours;
+            rollout.run(&turn).await?
+        }
+    };
+    if rollout.template.has_hook && !applied.changes.is_empty() {
+        applied.warnings.push(format!(
+            "the new containers of {service} lack the effects of its post_start hook"
+        ));
+    }
+    Ok(applied)
 }
 
 /// Handles [`RollBack`].
@@ -116,50 +230,58 @@ fn from_failure((kind, message, hint): Failure) -> Error {
         .fold(Error::new(kind, message), Error::with_hint)
 }
 
-/// Returns the revision of a request, unless the service must not get it now.
-async fn select<'a>(
+/// Fails if a client has created containers of a service, and will start them.
+async fn check_no_deploy(services: &Services, service: &ServiceId) -> Result<()> {
+    let nodes = services.site.nodes();
+    let containers = services.inventories.replicas_of(&nodes, service);
+    let unstarted = containers.iter().filter(|known| known.is_unstarted());
+    for caller in Vec::from_iter(unstarted.filter_map(|known| Caller::of(known.labels()))) {
+        if !services.site.has_ended(&caller).await {
+            return Err(being_deployed(
+                &service.to_string(),
+                &nodes.name(caller.node).to_string(),
+            ));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn being_deployed(name: &str, entry_node: &str) -> Error {
+    let message = format!("a client of {entry_node} is deploying {name}");
+    let hint = "wait for the end of that command; after its cancellation, that takes 20 s";
+    Error::new(ErrorKind::Unavailable, message).with_hint(hint)
+}
+
+/// Returns the revision of a request.
+fn select<'a>(
     services: &Services,
     desired: &'a DesiredState,
     request: &RollbackRequest,
 ) -> Result<&'a StoredRevision> {
     let (service, nodes, all) = (desired.service(), services.site.nodes(), desired.history());
     let containers = services.inventories.replicas_of(&nodes, &service);
-    let unstarted = containers.iter().filter(|known| known.is_unstarted());
-    for caller in Vec::from_iter(unstarted.filter_map(|known| Caller::of(known.labels()))) {
-        if !services.site.has_ended(&caller).await {
-            let entry = nodes.name(caller.node);
-            let message = format!("a client of {entry} is deploying {service}");
-            let hint = "wait for the end of that command; after its cancellation, that takes 20 s";
-            return Err(Error::new(ErrorKind::Unavailable, message).with_hint(hint));
-        }
-    }
     // After an interrupted `up`, the version before that is still the current revision.
     let is_interrupted = !desired.is_applied()
         && containers
             .iter()
             .any(|known| known.revision() != all[0].id && known.placed_at() > all[0].generation);
-    let revision = match request.to {
-        None => all
-            .get(usize::from(!is_interrupted))
-            .ok_or_else(|| history::no_previous(&service))?,
+    // A second rollback undoes the first. Otherwise, the default is a revision whose deploy has succeeded.
+    let is_eligible =
+        |own: &&StoredRevision| !own.notes.has_failed || all[0].notes.rollback_to.is_some();
+    match request.to {
+        None if is_interrupted => Ok(&all[0]),
+        None => all[1..]
+            .iter()
+            .find(is_eligible)
+            .or(all.get(1))
+            .ok_or_else(|| history::no_previous(&service)),
         Some(number) => all.iter().find(|own| own.number == number).ok_or_else(|| {
-            let numbers = Vec::from_iter(all.iter().map(|own| own.number.to_string()));
-            let message = format!("{service} has no revision {number}");
-            let hint = format!("choose one of {}", numbers.join(", "));
-            Error::new(ErrorKind::NotFound, message).with_hint(hint)
-        })?,
-    };
-    if (revision.has_data || containers.iter().any(|known| known.data.is_some()))
-        && !request.confirm_data
-    {
-        let message = format!(
-            "{service} has data, which a later version can have converted, and which revision {} could damage",
-            revision.number
-        );
-        return Err(Error::new(ErrorKind::Conflict, message)
-            .with_hint("back the data up, and confirm the rollback with confirm_data"));
+            history::unknown_number(
+                format!("{service} has no revision {number}"),
+                all.iter().map(|own| own.number),
+            )
+        }),
     }
-    Ok(revision)
 }
 
 impl Rollout {
@@ -167,13 +289,23 @@ impl Rollout {
     pub(super) async fn of_stored(
         services: Arc<Services>,
         desired: &DesiredState,
-        revision: StoredRevision,
+        mut revision: StoredRevision,
         scope: Scope,
         events: Option<Events<ApplyEvent, Applied>>,
     ) -> Result<Self> {
         let (site, service) = (&services.site, desired.service());
         let template = custody::load_template(site, &service, &revision).await?;
-        let (image_name, image) = images::provide(&services, &revision).await?;
+        if matches!(scope, Scope::Deploy { .. }) {
+            revision.notes.changes = template
+                .changes(site, desired, &revision, desired.current())
+                .await;
+        }
+        // The tag of an image lasts only as long as its revision is kept, and a derived revision is not kept yet.
+        let with_image = desired
+            .kept_revisions()
+            .find(|kept| (&kept.image, &kept.image_id) == (&revision.image, &revision.image_id));
+        let (image_name, image) =
+            images::provide(&services, with_image.unwrap_or(&revision)).await?;
         let kind = match events {
             Some(_) => CallerKind::Api,
             None => CallerKind::Repair,
@@ -190,6 +322,7 @@ impl Rollout {
             image_name,
             scope,
             call,
+            neighbours: Neighbours::default(),
             events,
         })
     }

@@ -15,7 +15,8 @@ use arpanet_core::{Error, ErrorKind, NodeAddr, Result, label};
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep};
 
-use super::{Events, check_not_composed, images, provisions, state};
+use super::successors::Neighbours;
+use super::{Events, check_not_composed, images, provisions, run_state, state};
 use crate::decisions::creation::Plan;
 use crate::decisions::replicas::{Differences, Goal};
 use crate::decisions::steps::{Action, Situation};
@@ -68,6 +69,7 @@ pub(super) struct Rollout {
     pub(super) image_name: String,
     pub(super) scope: Scope,
     pub(super) call: OpenCall,
+    pub(super) neighbours: Neighbours,
     pub(super) events: Option<Events<ApplyEvent, Applied>>,
 }
 
@@ -75,7 +77,9 @@ impl Rollout {
     /// `turn` is the lock between the writers of the service.
     pub(super) async fn run(&self, turn: &Lease) -> Result<Applied> {
         let mut applied = empty_result(&self.service);
+        let before = self.desired();
         let result = Box::pin(self.change(turn, &mut applied)).await;
+        self.store_result(&before, result.is_err()).await;
         match state::get(&self.services.inventories, &self.service) {
             Some(deployment) => applied.deployment = deployment,
             None if self.is_applied() => {
@@ -126,7 +130,12 @@ impl Rollout {
     fn compare<'m>(&self, members: &'m [Member]) -> Differences<'m> {
         let revision = &self.revision.id;
         match self.scope.replicas() {
-            Some(replicas) => Goal { revision, replicas }.compare(members),
+            Some(replicas) => Goal {
+                revision,
+                replicas,
+                other_variant_until: self.desired().other_variant_until(&self.revision),
+            }
+            .compare(members),
             None => Differences::for_repair(&self.desired(), revision, members),
         }
     }
@@ -231,6 +240,9 @@ impl Rollout {
         self.dismiss(&differences.duplicates).await?;
         let stops_first = created.iter().any(|new| new.plan.order().stops_first());
         if stops_first {
+            for service in self.neighbours.replaced() {
+                run_state::stop(&self.services, &service).await?;
+            }
             self.dismiss(&differences.surplus).await?;
         }
         let mut with_sidecars = BTreeSet::new();
@@ -365,8 +377,8 @@ pub(super) async fn require_ready(
 }
 
 /// Skips the event if the queue is full, because a caller that does not read its events must not delay the deploy.
-pub(super) fn send_event(
-    events: &Events<ApplyEvent, Applied>,
+pub(super) fn send_event<T>(
+    events: &Events<ApplyEvent, T>,
     stage: ApplyStage,
     subject: &str,
     node: NodeAddr,

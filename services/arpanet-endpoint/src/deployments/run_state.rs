@@ -47,6 +47,18 @@ pub(super) async fn begin(
     }))
 }
 
+/// Stops a service, also one of Compose, as a step of another call.
+pub(super) async fn stop(services: &Services, service: &ServiceId) -> Result<()> {
+    let (events, _) = tokio::sync::mpsc::channel(1);
+    let call = Call {
+        services,
+        service,
+        events,
+    };
+    call.stop_all(&call.settle().await?, &mut empty_result(service))
+        .await
+}
+
 struct Call<'a> {
     services: &'a Services,
     service: &'a ServiceId,

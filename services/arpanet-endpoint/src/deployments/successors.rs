@@ -1,29 +1,88 @@
 //! Creates the new containers of a [`Rollout`], with their files and their sidecars.
 
+use std::collections::VecDeque;
+
 use arpanet_core::deployment::ApplyStage;
 use arpanet_core::{Error, ErrorKind, Result};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
+use serde::{Deserialize, Serialize};
 
 use super::provisions;
 use super::rollout::Rollout;
 use crate::decisions::ownership;
 use crate::decisions::replicas::Differences;
 use crate::decisions::request::ContainerRequest;
-use crate::docker::{Container, ContainerName, Mount, labels};
+use crate::docker::{Container, ContainerName, Mount, Settings, labels};
 use crate::model::{
-    AnyContainer, Generation, Member, NO_PREDECESSOR, Order, image_labels, replica_name,
-    temporary_name,
+    AnyContainer, ContainerSummary, Generation, Member, NO_PREDECESSOR, NUMBER_MARK, Order,
+    ServiceId, image_labels, means, name_pattern, replica_name, temporary_name,
 };
 use crate::services::creation::Created;
 use crate::services::ports;
 use crate::services::replacement::members;
 use crate::services::replacement::sidecars::{ListSidecars, RenewSidecar};
 use crate::services::successor::Changes;
-use crate::transport::Lease;
+use crate::transport::{Lease, Nodes};
 
 /// The number of containers that are created at a time.
 const CONCURRENT_CREATIONS: usize = 8;
+
+/// The other services that the rollout of a project's rollback must consider, by their names.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Neighbours {
+    /// See [`ContainerRequest::replaces`].
+    pub(super) replaced: Vec<String>,
+    /// Broken sidecars that a later step replaces or removes. They would fail the rollout of their owner.
+    pub(super) skipped_sidecars: Vec<String>,
+}
+
+impl Neighbours {
+    pub(super) fn replaced(&self) -> Vec<ServiceId> {
+        self.replaced
+            .iter()
+            .map(|name| ServiceId::from_name(name))
+            .collect()
+    }
+}
+
+/// Makes the settings refer to the present containers of the replicas that they name. If a replica is gone, another one of its service stands in.
+///
+/// A template of version 0.1.5 has the ids of replaced containers. These get the references of the `predecessor`, in their order.
+fn renew_references(nodes: &Nodes, settings: &mut Settings, mut predecessor: Settings) {
+    let mut inherited = VecDeque::new();
+    predecessor.replace_references(|reference| {
+        inherited.push_back(reference.to_owned());
+        None
+    });
+    let (joined, project) = (
+        settings.joined_containers(),
+        settings.labels().get(labels::PROJECT).to_owned(),
+    );
+    settings.replace_references(|reference| {
+        let fallback = inherited
+            .pop_front()
+            .filter(|_| labels::is_container_id(reference));
+        let pattern = format!(
+            "{}{NUMBER_MARK}",
+            reference.trim_end_matches(|letter: char| letter.is_ascii_digit())
+        );
+        let is_sibling = |known: &ContainerSummary| {
+            known.labels().get(labels::PROJECT) == project
+                && name_pattern(&known.name, known.number()) == pattern
+        };
+        let candidates = nodes
+            .containers_with_nodes()
+            .filter(|(_, known)| means(reference, *known) || is_sibling(known));
+        match candidates
+            .max_by_key(|(node, known)| (node.engine.is_some(), means(reference, *known)))
+        {
+            Some((_, known)) if joined.contains(reference) => Some(known.id.to_string()),
+            Some((_, known)) => Some(known.name.to_string()),
+            None => fallback,
+        }
+    });
+}
 
 /// The request for a new container, and the sidecars of its predecessor.
 pub(super) struct NewReplica {
@@ -56,6 +115,7 @@ impl Rollout {
     ) -> Result<NewReplica> {
         let site = &self.services.site;
         let (mut settings, mut sidecars) = (self.template.replica(number, replica), Vec::new());
+        let mut earlier_settings = Settings::default();
         if let Some(old) = predecessor.filter(|old| !old.is_lost) {
             let engine = site.nodes().live_engine(old.node)?.clone();
             let earlier = engine.inspect(&old.id).await?;
@@ -68,16 +128,18 @@ impl Rollout {
                     settings.pin_volume(volume, false);
                 }
             }
-            // The owner in the template of a sidecar has been replaced since.
-            if settings.owner().is_some()
-                && let Some(owner) = earlier.settings().owner()
-            {
-                settings.set_owner(owner);
-            }
+            earlier_settings = earlier.settings();
             if !old.is_applied {
                 sidecars = engine.ask(ListSidecars::with(&old.id)).await?;
             }
         }
+        renew_references(&site.nodes(), &mut settings, earlier_settings);
+        sidecars.retain(|sidecar| {
+            !self
+                .neighbours
+                .skipped_sidecars
+                .contains(&sidecar.unit().to_string())
+        });
         if let Some((sidecar, data)) = sidecars
             .iter()
             .find_map(|own| Some((own.name(), own.data().into_iter().next()?)))
@@ -98,6 +160,7 @@ impl Rollout {
         let mut request =
             ContainerRequest::new(&temporary_name(id, replica), settings, parameters)?;
         request.predecessor = Some(format!("{id:.12}"));
+        request.replaces = self.neighbours.replaced();
         request.image_id.clone_from(&self.image.latest.id);
         request.is_restored = self.revision.number > 0;
         (request.shown_image, request.caller) = (shown_image, Some(self.call.caller.clone()));

@@ -2,6 +2,7 @@
 //!
 //! A successor gets them again, except for the files that have gone [into a mount](super::upload_filter).
 
+use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,6 +11,7 @@ use http_body_util::BodyExt;
 use hyper::Method;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use super::upload_filter::{self, UploadFilter};
 use crate::docker::{Container, ContainerId, ContainerIdBuf, Json, Status, labels};
@@ -49,6 +51,38 @@ impl Upload {
     /// Creates an upload that unpacks a tar archive at the root of a container.
     pub(crate) fn at_root(archive: &[u8]) -> Self {
         Self::new("path=%2F&noOverwriteDirNonDir=true".to_owned(), archive)
+    }
+
+    /// Returns the path of each file, with a digest of its content, mode and owner. Compose gives each upload a new time, so that is omitted.
+    pub(crate) fn digests(&self) -> Vec<(String, String)> {
+        let bytes = BASE64_STANDARD
+            .decode(self.archive.as_deref().unwrap_or_default())
+            .unwrap_or_default();
+        let (mut archive, query) = (tar::Archive::new(&bytes[..]), Query::parse(&self.query));
+        let entries = archive
+            .entries()
+            .into_iter()
+            .flatten()
+            .map_while(|entry| entry.ok());
+        let files = entries.filter(|entry| !entry.header().entry_type().is_dir());
+        Vec::from_iter(files.filter_map(|mut file| {
+            let (header, path) = (
+                file.header(),
+                Path::new(query.get("path")).join(file.path().ok()?),
+            );
+            let attributes = (
+                header.mode().ok(),
+                header.uid().ok(),
+                header.gid().ok(),
+                file.link_name_bytes(),
+            );
+            let mut content = format!("{attributes:?}").into_bytes();
+            file.read_to_end(&mut content).ok()?;
+            Some((
+                path.display().to_string(),
+                hex::encode(Sha256::digest(content)),
+            ))
+        }))
     }
 
     /// Whether this upload repeats an earlier one, judged by the query, the first file name and the

@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, Difference, EngineInfo, Generation, NetworkNames,
     Order, Place, Protection, Removals, RunState, StoredRevision, Transfer, Transfers,
-    VolumeSummary, Workload, by_service,
+    VolumeSummary, Workload, by_service, rolled_back,
 };
 use crate::transport::peer_requests;
 
@@ -246,6 +246,7 @@ fn summarize(snapshot: &Snapshot) -> Applications {
         entries.push(Entry::new(vanished.node, &vanished.container, condition));
     }
     let (desired, mut stand_ins) = (snapshot.desired(), Vec::new());
+    applications.rolled_back = rolled_back(&desired);
     let containers = by_service(entries.iter().map(|entry| entry.container));
     let mut conditions = BTreeMap::new();
     for (name, state) in &desired {

@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::docker::ContainerIdBuf;
 use crate::model::{
     AnyContainer, ContainerSummary, DesiredState, EngineInfo, Inventory, UsedPath, Vanished,
-    VolumeSummary, stable_hash,
+    VolumeSummary, merge_states, stable_hash,
 };
 
 pub(super) const INDEX_KEY: &str = "endpoint/index";
@@ -102,7 +102,11 @@ pub(super) fn encode(inventory: &Inventory, earlier: &Records) -> Records {
     add_lists(&mut records, "kept-networks", networks);
     let settled = inventory.settled.iter().map(|id| (id, id));
     add_lists(&mut records, "settled", settled);
-    add_lists(&mut records, "desired", &*inventory.desired);
+    for (name, state) in &*inventory.desired {
+        let (service, releases) = state.split();
+        add_lists(&mut records, "desired", [(name, service)]);
+        add_lists(&mut records, "releases", releases.map(|part| (name, part)));
+    }
     for key in earlier.keys().filter(|key| is_volatile(key)) {
         records.entry(key.clone()).or_insert(EMPTY_LIST.to_owned());
     }
@@ -179,7 +183,8 @@ pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inv
     let volumes = items::<VolumeSummary>(records, "volumes");
     let stuck_removals = items::<StuckRemoval>(records, "stuck-removals");
     let vanished = items::<Vanished>(records, "vanished");
-    let desired = items::<DesiredState>(records, "desired");
+    let desired =
+        Vec::from_iter(items::<DesiredState>(records, "desired").chain(items(records, "releases")));
     Inventory {
         info: index.map(|index| index.info),
         containers: by_key(containers, |container| &container.id),
@@ -193,7 +198,7 @@ pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inv
         kept_networks: items(records, "kept-networks").collect(),
         vanished: by_key(vanished, |report| &report.id),
         settled: items(records, "settled").collect(),
-        desired: by_key(desired, DesiredState::name).into(),
+        desired: merge_states(&desired).into(),
     }
 }
 

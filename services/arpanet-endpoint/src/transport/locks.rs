@@ -42,6 +42,9 @@ pub(crate) enum ClusterLock {
     /// One node undoes an interrupted command of this project.
     #[display("recovery {_0}")]
     Recovery(String),
+    /// One rollback changes this project at a time.
+    #[display("rollback {_0}")]
+    Rollback(String),
     /// One task changes the revision of a service at a time.
     #[display("apply {_0}")]
     Apply(ServiceId),

@@ -210,6 +210,16 @@ async fn state_format_1_of_histories_specs_and_logs_opens_whole() {
         }
         cluster.settle().await;
         cluster.assert_responses(LOST_HOST, &fixture).await;
+
+        // The versions that run are the first release.
+        for project in ["blog", "wiki"] {
+            let releases = cluster.api(0).releases(project).await.unwrap();
+            let web = releases[0].services.last().unwrap();
+            assert_eq!(
+                (releases.len(), &web.name[5..], web.revision.number),
+                (1, "web", 3)
+            );
+        }
     }
 }
 

@@ -25,13 +25,13 @@ impl SimulatedCluster {
             .await
     }
 
-    async fn numbers(&self, host: usize, name: &str) -> Vec<u64> {
+    pub(crate) async fn numbers(&self, host: usize, name: &str) -> Vec<u64> {
         let history = self.api(host).history(name).await.unwrap();
         history.iter().map(|revision| revision.number).collect()
     }
 
     /// Moves the name `app` to the image with another name, on all engines.
-    async fn build(&self, source: &str) {
+    pub(crate) async fn build(&self, source: &str) {
         for host in &self.hosts {
             let state = &mut *host.engine.state();
             let image = state
@@ -44,7 +44,7 @@ impl SimulatedCluster {
         wait(1).await;
     }
 
-    fn templates(&self) -> usize {
+    pub(crate) fn templates(&self) -> usize {
         let files = self
             .hosts
             .iter()
@@ -56,7 +56,7 @@ impl SimulatedCluster {
     }
 }
 
-const PREVIOUS: RollbackRequest = RollbackRequest::previous();
+pub(crate) const PREVIOUS: RollbackRequest = RollbackRequest::previous();
 
 fn composed(version: &str) -> [Service; 1] {
     [Service::stateless("web", 3)

@@ -11,10 +11,13 @@
 //! | Can the service API use a name that it derives? | [`ownership`] |
 //! | Which replicas does an `apply` change? | [`replicas`] |
 //! | What has Compose added to a desired state? | [`recording`] |
+//! | How do two revisions differ? | [`changes`] |
+//! | Which services does a rollback change, and in which order? | [`rollback`] |
 //! | Which nodes need a derived container? | [`workloads`] |
 //! | Which containers move, and where to? | [`moves`] |
 //! | What is the next step of a replacement? | [`steps`] |
 
+pub mod changes;
 pub mod creation;
 pub mod duplicates;
 pub mod fit;
@@ -32,6 +35,7 @@ pub mod recording;
 pub mod replicas;
 pub mod request;
 mod rewrite;
+pub mod rollback;
 mod shared_names;
 pub mod steps;
 pub mod survey;

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::docker::labels;
 use crate::model::{DesiredState, Member, Place};
 
 /// The service that a client has requested.
@@ -10,6 +11,8 @@ use crate::model::{DesiredState, Member, Place};
 pub struct Goal<'a> {
     pub revision: &'a str,
     pub replicas: usize,
+    /// See [`DesiredState::other_variant_until`].
+    pub other_variant_until: Option<u64>,
 }
 
 /// The differences between a service and its [`Goal`].
@@ -29,7 +32,12 @@ impl<'a> Differences<'a> {
     /// Returns what a repair with this revision changes. It restores the desired replicas, and skips stopped and lost ones.
     pub fn for_repair(desired: &DesiredState, revision: &str, members: &'a [Member]) -> Self {
         let replicas = BTreeSet::from_iter(members.iter().map(|member| &member.replica)).len();
-        let mut differences = Goal { revision, replicas }.compare(members);
+        let mut differences = Goal {
+            revision,
+            replicas,
+            other_variant_until: None,
+        }
+        .compare(members);
         let is_repaired = |member: &&Member| desired.should_run(member.number) && !member.is_lost;
         differences.kept.clear();
         differences.outdated.retain(is_repaired);
@@ -50,7 +58,10 @@ impl<'a> Differences<'a> {
 
 impl Goal<'_> {
     fn is_met_by(&self, member: &Member) -> bool {
-        member.revision == self.revision && (!member.is_lost || member.serves_unseen)
+        let placed_at = labels::time_of_id(&member.key).unwrap_or_default();
+        member.revision == self.revision
+            && Some(placed_at) > self.other_variant_until
+            && (!member.is_lost || member.serves_unseen)
     }
 
     /// Among replicas, the one with the lowest value is the first to go.

@@ -314,12 +314,44 @@ impl Settings {
                 *self.host_mut(field) = format!("{CONTAINER_MODE}{id}").into();
             }
         }
-        // An inspection has these from the owner and from the image. A creation must not have them.
+        self.drop_inherited_names();
+    }
+
+    /// An inspection has the host name of the network's owner, and the ports of the image. A creation must not have them.
+    fn drop_inherited_names(&mut self) {
         if self.shares_network() {
             for field in ["Hostname", "Domainname", "ExposedPorts"] {
                 *self.json.field_mut(field) = Value::Null;
             }
         }
+    }
+
+    /// Replaces the names or ids of the containers whose namespaces, volumes or links it uses. `None` keeps a reference.
+    pub fn replace_references(&mut self, mut replacement: impl FnMut(&str) -> Option<String>) {
+        let mut replace = |value: &mut Value, prefix: &str| {
+            if let Some(text) = value.text().strip_prefix(prefix) {
+                let (reference, options) = text.split_at(text.find(':').unwrap_or(text.len()));
+                if let Some(new) = replacement(reference.trim_start_matches('/')) {
+                    *value = format!("{prefix}{new}{options}").into();
+                }
+            }
+        };
+        for (field, value) in self.json.field_mut("HostConfig").object_mut() {
+            if NAMESPACES.contains(&field.as_str()) {
+                replace(value, CONTAINER_MODE);
+            } else if let ("VolumesFrom" | "Links", Value::Array(items)) = (field.as_str(), value) {
+                items.iter_mut().for_each(|item| replace(item, ""));
+            }
+        }
+        if let Some(Value::Object(endpoints)) =
+            self.json.pointer_mut("/NetworkingConfig/EndpointsConfig")
+        {
+            let links = endpoints
+                .values_mut()
+                .filter_map(|endpoint| endpoint.get_mut("Links")?.as_array_mut());
+            links.flatten().for_each(|link| replace(link, ""));
+        }
+        self.drop_inherited_names();
     }
 
     pub fn has_stop_signal(&self) -> bool {

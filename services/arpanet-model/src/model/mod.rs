@@ -32,7 +32,8 @@ pub use self::condition::{Condition, Defect};
 pub use self::data::{DISPOSABLE_HINT, Data, DataKind, data_of};
 pub use self::desired::{
     DesiredState, DesiredStates, Difference, Intent, NUMBER_MARK, Observation, PendingRollout,
-    RunState, StoredRevision, by_service, merge_states, name_pattern, replica_name,
+    Project, ReleaseHeader, ReleaseKind, ReleaseLog, RevisionNotes, RunState, ServiceVersion,
+    StoredRevision, by_service, merge_states, name_pattern, replica_name, rolled_back,
 };
 pub use self::files::{CopiedFiles, Original, PathLocation, ProjectFiles, Readiness};
 pub use self::identity::{

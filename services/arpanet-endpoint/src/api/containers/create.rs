@@ -6,6 +6,7 @@ use std::sync::Arc;
 use arpanet_core::label;
 use serde_json::Value;
 
+use crate::api::compose::command::release::warn_if_rejected;
 use crate::api::networks::ids;
 use crate::api::{Client, DockerApi, compose};
 use crate::decisions::request::ContainerRequest;
@@ -79,6 +80,11 @@ async fn create_in_turn(
         created.plan.add_warning(&format!(
             "is stopped before its successor starts, so its port {port} closes for a moment; if two of it may run at once, the label {name}={order} avoids that"
         ));
+    }
+    if let Some(clause) =
+        warn_if_rejected(&api.services.inventories, created.plan.settings.labels())
+    {
+        created.plan.add_warning(&clause);
     }
     if let Some(step) = step {
         Box::pin(step.note_creation(&created, predecessor, listeners)).await?;

@@ -82,7 +82,7 @@ pub(super) async fn remove(
         Ok(())
     });
     inventories
-        .with_removal(container, is_forced, removal)
+        .with_removal(container, is_forced, !client.is_compose(), removal)
         .await?;
     Ok(response::done())
 }

@@ -120,13 +120,18 @@ impl Inventories {
     }
 
     /// Returns the removal of a container's replica, unless that has another container.
-    fn removal_of<'a>(&self, container: Target<'a>) -> Option<(ServiceId, Intent<'a>)> {
+    fn removal_of<'a>(
+        &self,
+        container: Target<'a>,
+        may_be_update: bool,
+    ) -> Option<(ServiceId, Intent<'a>)> {
         let (service, nodes) = (container.managed_service()?, self.site.nodes());
         let mut remaining = self.replicas_of(&nodes, &service);
         remaining.retain(|other| other.id != container.id());
         let intent = Intent::RemoveReplica {
             container,
             is_last_container: remaining.is_empty(),
+            may_be_update,
         };
         let mut numbers = remaining.iter().map(|other| other.number());
         (!numbers.any(|number| number == container.number())).then_some((service, intent))
@@ -138,7 +143,7 @@ impl Inventories {
         container: Target<'_>,
         deferred: Deferred,
     ) -> Result<()> {
-        let removal = self.removal_of(container);
+        let removal = self.removal_of(container, false);
         let intent = removal.as_ref().map(|(service, intent)| (service, *intent));
         self.store_command(intent, deferred).await
     }
@@ -150,13 +155,14 @@ impl Inventories {
         &self,
         container: Target<'_>,
         is_forced: bool,
+        may_be_update: bool,
         action: impl Future<Output = Result<()>>,
     ) -> Result<()> {
         let is_refused = container.is_running() && !is_forced;
         let needs_stop = !is_refused
             && container.place() == Place::Current
             && self
-                .removal_of(container)
+                .removal_of(container, may_be_update)
                 .is_some_and(|(service, _)| self.desired(&service).should_run(container.number()));
         match needs_stop {
             true => {
@@ -165,6 +171,9 @@ impl Inventories {
             }
             false => action.await?,
         }
-        self.store_removal(container, Deferred::default()).await
+        match self.removal_of(container, may_be_update) {
+            Some((service, intent)) => self.store_intent(&service, intent).await,
+            None => Ok(()),
+        }
     }
 }

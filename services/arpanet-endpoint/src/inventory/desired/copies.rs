@@ -55,14 +55,13 @@ impl OwnCopies {
 /// All that one command stores. It takes one write, so a failure leaves no part of it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Effects {
-    /// `None` if the command does not change a desired state.
-    desired: Option<DesiredState>,
+    desired: Vec<DesiredState>,
     deferred: Deferred,
 }
 
 impl Effects {
     fn add_to(self, own: &mut StoredState) {
-        if let Some(copy) = self.desired {
+        for copy in self.desired {
             own.desired.add(copy);
         }
         self.deferred.add_to(own);
@@ -97,15 +96,51 @@ impl Inventories {
         intent: Option<(&ServiceId, Intent<'_>)>,
         deferred: Deferred,
     ) -> Result<()> {
-        let intent = intent.filter(|_| self.has_desired_states());
+        self.store_all(intent.as_slice(), deferred).await
+    }
+
+    /// Returns the states that intents change. The end of a project's last service also ends its releases.
+    fn states_after(
+        &self,
+        own: &StoredState,
+        intents: &[(&ServiceId, Intent<'_>)],
+    ) -> Vec<DesiredState> {
+        let apply = |state: &DesiredState, intent| {
+            Some(state.next(intent, labels::now())).filter(|next| next != state)
+        };
+        let intents = intents.iter().filter(|_| self.has_desired_states());
+        let mut changed = Vec::from_iter(
+            intents
+                .filter_map(|(service, intent)| apply(&self.merge_desired(own, service), *intent)),
+        );
+        if let Some(removed) = changed.iter().find(|state| !state.keeps_project()) {
+            let project = merge_states(
+                self.merge_project(own, removed.project())
+                    .values()
+                    .chain(&changed),
+            );
+            if !project.values().any(DesiredState::keeps_project) {
+                changed.extend(
+                    project
+                        .values()
+                        .filter_map(|state| apply(state, Intent::EndProject)),
+                );
+            }
+        }
+        changed
+    }
+
+    /// Same as [`store_command`](Self::store_command), with one intent for each of several services of a project.
+    pub(crate) async fn store_all(
+        &self,
+        intents: &[(&ServiceId, Intent<'_>)],
+        deferred: Deferred,
+    ) -> Result<()> {
         let effects_on = |own: &StoredState| Effects {
-            desired: intent.and_then(|(service, intent)| {
-                let state = self.merge_desired(own, service);
-                Some(state.next(intent, labels::now())).filter(|next| *next != state)
-            }),
+            desired: self.states_after(own, intents),
             deferred: deferred.clone(),
         };
-        if deferred.is_empty() && effects_on(&self.own()).desired.is_none() {
+        if deferred.is_empty() && effects_on(&self.own()).desired.is_empty() {
             return Ok(());
         }
         // Another task can be faster, so the intent is applied again under the lock.
@@ -150,7 +185,8 @@ impl Inventories {
         earlier.retain(|copy| {
             let state = self.merge_desired(&self.own(), &copy.service());
             // A restored node can publish the state that a tombstone cancels only after it has lost that tombstone.
-            !state.includes(copy) && (copy.exists() || state.exists() || !self.has_expired(copy))
+            !state.includes(copy)
+                && !(copy.is_tombstone() && state.is_tombstone() && self.has_expired(copy))
         });
         if !earlier.is_empty() {
             let adopt = |own: &mut StoredState| {
@@ -162,8 +198,9 @@ impl Inventories {
 
     /// Whether the cluster has so many later tombstones that a node can have dropped this one on purpose.
     fn has_expired(&self, tombstone: &DesiredState) -> bool {
-        let is_later =
-            |other: &DesiredState| !other.exists() && other.generation() >= tombstone.generation();
+        let is_later = |other: &DesiredState| {
+            other.is_tombstone() && other.generation() >= tombstone.generation()
+        };
         self.all_desired().into_values().filter(is_later).count() >= MAX_TOMBSTONES
     }
 
@@ -189,6 +226,12 @@ impl Inventories {
         let merged = merge_states(foreign.into_iter().chain(copies.values()));
         let containers = self.all_replicas(&nodes);
         let (is_active, is_current) = (self.has_desired_states(), self.are_current());
+        let projects = BTreeSet::from_iter(
+            merged
+                .values()
+                .filter(|state| state.keeps_project())
+                .map(DesiredState::project),
+        );
         copies.retain(|name, copy| {
             let mut state = observe(&merged[name], Observation::EarlierCopy(copy));
             if !is_active && state.exists() {
@@ -196,6 +239,8 @@ impl Inventories {
             } else if is_current {
                 let containers = containers.get(name).map_or(&[][..], Vec::as_slice);
                 state = observe(&state, Observation::Containers(containers));
+                let has_releases = self.has_releases() && projects.contains(state.project());
+                state = observe(&state, Observation::HasReleases(has_releases));
             }
             if state != merged[name] {
                 *copy = state;
@@ -214,9 +259,9 @@ impl Inventories {
         let existing = nodes
             .iter()
             .flat_map(copies_of)
-            .filter(|copy| copy.exists());
+            .filter(|copy| !copy.is_tombstone());
         let in_use = BTreeSet::from_iter(existing.map(DesiredState::name));
-        let is_unused = |copy: &&DesiredState| !copy.exists() && !in_use.contains(copy.name());
+        let is_unused = |copy: &&DesiredState| copy.is_tombstone() && !in_use.contains(copy.name());
         let mut tombstones = Vec::from_iter(copies.values().filter(is_unused).cloned());
         tombstones.sort_by_key(DesiredState::generation);
         for tombstone in tombstones.iter().rev().skip(MAX_TOMBSTONES) {

@@ -15,8 +15,8 @@ use sha2::{Digest, Sha256};
 use super::{Inventories, StoredState};
 use crate::docker::{ContainerIdBuf, labels};
 use crate::model::{
-    AnyContainer, Capability, ContainerSummary, DesiredState, DesiredStates, ServiceId, Vanished,
-    by_service, merge_states, replica_name,
+    AnyContainer, Capability, ContainerSummary, DesiredState, DesiredStates, Project, ServiceId,
+    Vanished, by_service, merge_states, replica_name,
 };
 use crate::transport::{Node, Nodes, peer_requests};
 
@@ -95,6 +95,26 @@ impl Inventories {
             true => self.merge_desired(&self.own(), service),
             false => DesiredState::new(service),
         }
+    }
+
+    fn merge_project(&self, own: &StoredState, project: &str) -> Project {
+        let nodes = self.site.nodes();
+        let others = self
+            .others(&nodes)
+            .flat_map(|(_, other)| other.desired.values());
+        let copies = others.chain(own.desired.values());
+        Project(merge_states(
+            copies.filter(|copy| copy.project() == project),
+        ))
+    }
+
+    pub(crate) fn project(&self, name: &str) -> Project {
+        self.merge_project(&self.own(), name)
+    }
+
+    /// Whether the cluster has releases. A node of version 0.1.5 would neither add them, nor keep their images.
+    pub(crate) fn has_releases(&self) -> bool {
+        self.site.nodes().all_have(Capability::INTENTS)
     }
 
     /// Returns the desired states of all services, also while they are suspended.

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::Template;
 use super::images::{self, Usage};
 use crate::error::{Error, Fault, Optional, Result};
+use crate::inventory::Inventories;
 use crate::model::{AnyContainer, EngineInfo, ServiceId, StoredRevision, stable_hash};
 use crate::services::Services;
 use crate::services::reconciler::{Duty, Wake};
@@ -170,11 +171,11 @@ async fn fetch(site: &Site, service: &ServiceId, revision: &StoredRevision) -> R
 }
 
 /// Wakes the nodes that keep the images of a service, after a change of its history.
-pub(crate) async fn notify(services: &Services, service: &ServiceId) {
-    let (desired, nodes) = (services.inventories.desired(service), services.site.nodes());
+pub(crate) async fn notify(inventories: &Inventories, service: &ServiceId) {
+    let (desired, nodes) = (inventories.desired(service), inventories.site.nodes());
     let mut keepers = BTreeSet::new();
-    for revision in desired.history() {
-        keepers.extend(image_keepers(&services.site, service, revision));
+    for revision in desired.deployed_revisions() {
+        keepers.extend(image_keepers(&inventories.site, service, revision));
     }
     let engines = keepers.into_iter().filter_map(|node| nodes.engine(node));
     let requests = engines.map(|engine| engine.ask(CheckCustody::with()));
@@ -215,9 +216,12 @@ impl Duty for Custody {
             earlier.clear();
         }
         for state in services.inventories.all_desired().values() {
-            for revision in state.history() {
+            for revision in Vec::from_iter(state.deployed_revisions()) {
                 let usage = Usage::of(state, revision);
                 let key = (revision.template.clone(), usage);
+                if self.due.contains_key(&key) {
+                    continue;
+                }
                 let due = match earlier.remove(&key).filter(|time| *time > Instant::now()) {
                     Some(time) => time,
                     None => check(services, &state.service(), revision, usage).await,

@@ -27,7 +27,8 @@ pub(super) enum Usage {
 impl Usage {
     pub(super) fn of(state: &DesiredState, revision: &StoredRevision) -> Self {
         let is_stopped = || state.numbers().all(|number| !state.should_run(number));
-        match state.current() {
+        match state.deployed_revisions().next() {
+            _ if !state.keeps_project() => Self::Earlier,
             Some(current) if current.image_id != revision.image_id => Self::Earlier,
             _ if state.is_applied() && is_stopped() => Self::Stopped,
             _ => Self::Current,
@@ -91,6 +92,27 @@ pub(super) async fn keep_replaced(services: &Services, known: &ContainerSummary)
     }
 }
 
+/// Starts the keepers that are due, because a client is about to remove images. Updaters do that right after their deploy.
+pub(crate) async fn protect_earlier(services: &Services) {
+    let owners = services.inventories.claims.owners();
+    for state in services.inventories.all_desired().values() {
+        for revision in Vec::from_iter(state.deployed_revisions()) {
+            let is_held = services
+                .holdings
+                .images
+                .lock()
+                .contains_key(&revision.image_id);
+            if is_held
+                && Usage::of(state, revision) == Usage::Earlier
+                && !owners.contains(&Owner::of_revision(&revision.image_id))
+            {
+                // After a failure, the next check of the custody repeats this.
+                let _ = keep(services, revision, Usage::Earlier).await;
+            }
+        }
+    }
+}
+
 /// Whether a container of this node runs or will run with an image, other than the one with the id `except`.
 fn has_container(services: &Services, local_id: &str, except: Option<&ContainerId>) -> bool {
     let inventory = services.site.inventory();
@@ -126,7 +148,7 @@ pub(super) async fn release(services: &Services, revisions: &[&StoredRevision]) 
 }
 
 /// Looks the image of a revision up by its id.
-async fn find(services: &Services, revision: &StoredRevision) -> Result<ClusterImage> {
+pub(crate) async fn find(services: &Services, revision: &StoredRevision) -> Result<ClusterImage> {
     if let Some(image) = resolve(&services.images, &revision.image_id).await? {
         return Ok(image);
     }

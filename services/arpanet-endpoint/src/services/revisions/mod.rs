@@ -2,11 +2,13 @@
 //!
 //! The [`recorder`] reads the revisions of Compose from their containers. A few nodes keep the [`Template`] and the [`images`] of each
 //! revision; [`custody`] selects them. The node of each removed container keeps the end of its [log](logs).
+//! Each successful command adds its revisions to the [`releases`] of its project.
 
 pub(crate) mod custody;
 pub(crate) mod images;
 pub(crate) mod logs;
 pub(crate) mod recorder;
+pub(crate) mod releases;
 mod template;
 
 use std::sync::Arc;

@@ -9,15 +9,17 @@ use arpanet_core::application::ServingState;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{Template, custody};
+use super::{Template, custody, releases};
 use crate::decisions::recording::Unrecorded;
+use crate::decisions::rollback::is_awaited;
 use crate::docker::{ContainerId, ContainerIdBuf, labels};
 use crate::error::Result;
 use crate::files::copies::CopiedFiles;
 use crate::images::tags::normalize;
+use crate::inventory::Inventories;
 use crate::model::{
-    AnyContainer, Caller, ContainerSummary, DesiredState, Intent, Observation, Place, RunState,
-    ServiceId, StoredRevision, by_service, policy,
+    AnyContainer, Caller, ContainerSummary, DesiredState, Intent, Observation, Place,
+    RevisionNotes, RunState, ServiceId, StoredRevision, by_service, policy,
 };
 use crate::services::Services;
 use crate::services::reconciler::{Duty, Wake};
@@ -36,18 +38,20 @@ peer_requests! {
 /// Returns the node that will add something to the desired state of a settled service.
 pub(crate) fn find_recorder(services: &Services, service: &ServiceId) -> Option<Engine> {
     let (inventories, nodes) = (&services.inventories, services.site.nodes());
-    let unrecorded = find_unrecorded(services, &nodes, service)
+    let unrecorded = find_unrecorded(inventories, &nodes, service)
         .filter(|own| own.is_settled && inventories.has_desired_states())?;
     nodes.container(&unrecorded.latest()?.id)?.0.engine.clone()
 }
 
-fn find_unrecorded<'a>(
-    services: &Services,
+pub(super) fn find_unrecorded<'a>(
+    inventories: &Inventories,
     nodes: &'a Nodes,
     service: &ServiceId,
 ) -> Option<Unrecorded<'a>> {
-    let containers = services.inventories.replicas_of(nodes, service);
-    Unrecorded::find(&services.inventories.desired(service), &containers)
+    Unrecorded::find(
+        &inventories.desired(service),
+        &inventories.replicas_of(nodes, service),
+    )
 }
 
 /// Makes sure that the history has the revision that runs, before a command replaces it. A failure only leaves a gap in the history.
@@ -60,7 +64,7 @@ pub(crate) async fn catch_up(services: &Services, service: &ServiceId) {
 /// Handles [`RecordService`].
 pub(crate) async fn record(services: &Services, service: &ServiceId) -> Result<()> {
     let (site, inventories, nodes) = (&services.site, &services.inventories, services.site.nodes());
-    let Some(unrecorded) = find_unrecorded(services, &nodes, service) else {
+    let Some(unrecorded) = find_unrecorded(inventories, &nodes, service) else {
         return Ok(());
     };
     let mut revision = None;
@@ -87,7 +91,7 @@ pub(crate) async fn record(services: &Services, service: &ServiceId) -> Result<(
         based_on: desired.generation(),
     };
     inventories.store_intent(service, intent).await?;
-    custody::notify(services, service).await;
+    custody::notify(inventories, service).await;
     Ok(())
 }
 
@@ -97,7 +101,9 @@ pub(crate) async fn record_failure(services: &Services, id: &ContainerId) -> Res
         return Ok(());
     };
     let service = &failed.unit();
-    let intent = Intent::StartOnData(&capture(services, service, &failed).await?);
+    let mut revision = capture(services, service, &failed).await?;
+    revision.notes.has_failed = true;
+    let intent = Intent::StartOnData(&revision);
     services.inventories.store_intent(service, intent).await
 }
 
@@ -117,7 +123,7 @@ async fn capture(
     let (image, local) = (template.settings.image().to_owned(), site.local.node);
     let copies = inspected.labels().decode::<CopiedFiles>(labels::FILES);
     let tags = services.images.tags.snapshot();
-    Ok(StoredRevision {
+    let mut revision = StoredRevision {
         id: source.revision(),
         number: 0,
         template: store::digest(&json!(template)),
@@ -133,20 +139,42 @@ async fn capture(
             .then(|| copies.map_or(local, |files| files.source)),
         image_nodes,
         is_interrupted: source.data.is_some() && Caller::is_api(source.labels()),
-    })
+        variant: 0,
+        notes: RevisionNotes::default(),
+    };
+    let desired = services.inventories.desired(service);
+    revision.variant = template.variant(site, &desired, &revision).await;
+    revision.notes.changes = template
+        .changes(site, &desired, &revision, desired.current())
+        .await;
+    revision.notes.is_job = is_awaited(service, nodes.containers()) || is_completed_job(source);
+    Ok(revision)
 }
 
-/// Returns whether a container has completed by itself, or runs again after that.
-fn observe(desired: &DesiredState, known: &ContainerSummary) -> Option<Observation<'static>> {
-    let has_completed = known.state() == ServingState::Stopped && !known.is_stopped_by_command();
+fn has_completed(known: &ContainerSummary) -> bool {
+    known.state() == ServingState::Stopped && !known.is_stopped_by_command()
+}
+
+/// A container with ports is a server, even if it has exited with 0.
+fn is_completed_job(known: &ContainerSummary) -> bool {
+    has_completed(known) && !known.labels().is_applied() && known.labels().all_ports().is_empty()
+}
+
+/// Returns whether a container has completed by itself, or runs again after that. `revision` is its own.
+fn observe<'a>(
+    desired: &DesiredState,
+    known: &ContainerSummary,
+    revision: &'a str,
+) -> Option<Observation<'a>> {
     match desired
         .run_state(known.number())
         .filter(|_| known.place() == Place::Current)?
     {
-        RunState::Running if has_completed && known.predecessor().is_none() => {
+        RunState::Running if has_completed(known) && known.predecessor().is_none() => {
             Some(Observation::Completed(known.number()))
         }
         RunState::Completed if known.is_running => Some(Observation::Resumed(known.number())),
+        RunState::Completed if is_completed_job(known) => Some(Observation::Job(revision)),
         _ => None,
     }
 }
@@ -167,7 +195,8 @@ impl Duty for Recorder {
             let service = containers[0].unit();
             let desired = inventories.desired(&service);
             for known in containers {
-                if let Some(intent) = observe(&desired, known).map(Intent::Observe)
+                if let Some(intent) =
+                    observe(&desired, known, &known.revision()).map(Intent::Observe)
                     && inventories.store_intent(&service, intent).await.is_err()
                 {
                     pause = pause.or(Some(RETRY_INTERVAL));
@@ -192,7 +221,7 @@ impl Duty for Recorder {
 /// Returns whether this node must look again soon.
 async fn record_if_due(services: &Services, service: &ServiceId) -> Result<bool> {
     let (site, nodes) = (&services.site, services.site.nodes());
-    let Some(unrecorded) = find_unrecorded(services, &nodes, service) else {
+    let Some(unrecorded) = find_unrecorded(&services.inventories, &nodes, service) else {
         // The replicas on other nodes can still get the same revision.
         let replicas = services.inventories.replicas_of(&nodes, service);
         return Ok(replicas.iter().any(|known| known.place() != Place::Current));
@@ -216,6 +245,14 @@ async fn record_if_due(services: &Services, service: &ServiceId) -> Result<bool>
         };
     if is_due {
         record(services, service).await?;
+        // The entry node records the result of its commands, unless it has died right after one.
+        if is_new
+            && unrecorded.source.is_some()
+            && latest.is_from_client()
+            && let Some(caller) = Caller::of(latest.labels())
+        {
+            releases::recover(&services.inventories, desired.project(), &caller).await?;
+        }
     }
     Ok(!is_due)
 }

@@ -1,15 +1,19 @@
 //! The request and the files from which each replica of a revision is created.
 
-use arpanet_core::deployment::ServiceSpec;
+use arpanet_core::deployment::{Changes, ServiceSpec};
 use arpanet_core::label;
 use serde::{Deserialize, Serialize};
 
+use super::custody::load_template;
+use crate::decisions::changes::Content;
 use crate::docker::{
     ApiVersion, Container, ContainerName, ContainerNameBuf, Json, Mount, Settings, labels,
 };
 use crate::error::Result;
 use crate::files::uploads::{self, Upload};
-use crate::model::{AnyContainer, Dependencies, OriginalRequest, Pull};
+use crate::model::{
+    AnyContainer, Dependencies, DesiredState, OriginalRequest, Pull, StoredRevision, means,
+};
 use crate::services::{builder, recipe};
 use crate::transport::Site;
 use crate::transport::store::{self, Stored};
@@ -59,6 +63,12 @@ impl Template {
         for prefix in [label::PLACEMENT, label::PUBLISHED, label::FORMER_ADDRESSES] {
             settings.remove_labels(prefix);
         }
+        // The id of another container ends with its next deploy, and the name of its replica stays.
+        let nodes = site.nodes();
+        settings.replace_references(|reference| {
+            let other = nodes.containers().find(|known| means(reference, *known))?;
+            Some(other.replica().to_string())
+        });
         Ok(Self {
             settings,
             version: request.and_then(|request| request.version),
@@ -85,6 +95,54 @@ impl Template {
         settings.set_endpoints(endpoints);
         settings.set_label(labels::NUMBER, number);
         settings
+    }
+
+    pub(crate) fn content<'a>(&self, revision: &'a StoredRevision) -> Content<'a> {
+        Content {
+            image_id: &revision.image_id,
+            settings: self.replica(0, ContainerName::new("")),
+            files: self.uploads.iter().flat_map(Upload::digests).collect(),
+        }
+    }
+
+    /// Returns how its `revision` differs from an `earlier` one, or `None` if the template of that is unavailable.
+    pub(crate) async fn changes(
+        &self,
+        site: &Site,
+        desired: &DesiredState,
+        revision: &StoredRevision,
+        earlier: Option<&StoredRevision>,
+    ) -> Option<Changes> {
+        let template = load_template(site, &desired.service(), earlier?)
+            .await
+            .ok()?;
+        Some(
+            self.content(revision)
+                .changes_since(&template.content(earlier?)),
+        )
+    }
+
+    /// Returns the [variant](StoredRevision::variant) of its new `revision`: that of a kept revision with the same content, or else a new one.
+    pub(crate) async fn variant(
+        &self,
+        site: &Site,
+        desired: &DesiredState,
+        revision: &StoredRevision,
+    ) -> u64 {
+        // The id of a spec covers its image and its files.
+        let is_ambiguous = |other: &&StoredRevision| {
+            other.id == revision.id && !self.settings.labels().is_applied()
+        };
+        let (files, mut variant) = (self.content(revision).files, 0);
+        for other in Vec::from_iter(desired.deployed_revisions().filter(is_ambiguous)) {
+            let template = load_template(site, &desired.service(), other).await;
+            let other_files = template.map(|template| template.content(other).files);
+            if other.image_id == revision.image_id && other_files.unwrap_or_default() == files {
+                return other.variant;
+            }
+            variant = revision.generation;
+        }
+        variant
     }
 
     /// Whether it means files or programs of its client's host. A writable path is found without that host.

@@ -12,9 +12,9 @@ pub enum Difference<'a> {
     Missing(u32),
     /// It is down, although no client of the cluster has stopped it, and its engine will not start it.
     Stopped(&'a ContainerSummary),
-    /// It has another revision. This and the further variants concern only services of `apply`.
+    /// It has another revision. In a service of Compose, that counts only if the replicas differ from each other.
     Outdated(&'a ContainerSummary),
-    /// Another container has the name of its replica, too.
+    /// Another container has the name of its replica, too. This and the further variants concern only services of `apply`.
     Duplicate(&'a ContainerSummary),
     /// It runs, although a command has stopped its replica.
     Running(&'a ContainerSummary),
@@ -70,7 +70,29 @@ impl DesiredState {
                     || (earlier.image_id == image_id && image_id != current.image_id))
         };
         let earlier = all_earlier.iter().find(is_meant)?;
-        (current.has_data && earlier.has_data).then_some((current, earlier))
+        let is_shareable = current.is_shareable && earlier.is_shareable;
+        (current.has_data && earlier.has_data && !is_shareable).then_some((current, earlier))
+    }
+
+    /// Returns the time up to which containers with the id of a revision belong to another [variant](StoredRevision::variant).
+    pub fn other_variant_until(&self, revision: &StoredRevision) -> Option<u64> {
+        let is_variant =
+            |other: &StoredRevision| other.id == revision.id && !other.is_same(revision);
+        match self.history() {
+            [current, ..] if is_variant(current) => Some(u64::MAX),
+            [current, previous, ..] if current.is_same(revision) && is_variant(previous) => {
+                Some(previous.generation)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether a container has another revision than the current one.
+    pub fn is_outdated(&self, container: &dyn AnyContainer) -> bool {
+        self.current().is_some_and(|current| {
+            current.id != container.revision()
+                || Some(container.placed_at()) <= self.other_variant_until(current)
+        })
     }
 
     /// Compares the service with all its containers. A replica that is being replaced has no difference.
@@ -80,6 +102,15 @@ impl DesiredState {
         let has_goal = self.pending().is_none()
             && (self.reset_at > 0 || self.current().is_some())
             && !containers.iter().any(|known| self.predates(*known));
+        // Compose announces no goal, so replicas that agree can have a revision that is not recorded yet.
+        let version = |known: &ContainerSummary| (known.revision(), self.is_outdated(known));
+        let is_mixed = has_goal
+            && containers
+                .iter()
+                .all(|known| known.has_replica_name() && !known.is_unstarted())
+            && containers
+                .windows(2)
+                .any(|pair| version(pair[0]) != version(pair[1]));
         for &known in containers {
             let number = known.number();
             let of_replica = containers.iter().filter(|other| other.number() == number);
@@ -96,8 +127,8 @@ impl DesiredState {
                     is_managed.then_some(Difference::Duplicate(known))
                 }
                 Some(RunState::Running)
-                    if is_managed
-                        && self.current().is_some_and(|own| own.id != known.revision()) =>
+                    if (is_managed || (is_mixed && known.is_running))
+                        && self.is_outdated(known) =>
                 {
                     Some(Difference::Outdated(known))
                 }
@@ -121,6 +152,7 @@ impl StoredRevision {
     /// Whether a container has started another revision on its data since this one was deployed.
     pub fn is_superseded_on_data(&self, container: &ContainerSummary) -> bool {
         container.data.is_some()
+            && (container.has_exclusive_data() || !self.is_shareable)
             && container.revision() != self.id
             && container.placed_at() > self.generation
             && container.place() != Place::Failed

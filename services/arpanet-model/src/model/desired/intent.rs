@@ -10,10 +10,16 @@ use std::collections::BTreeSet;
 use arpanet_core::deployment::Revision;
 
 use super::{
-    DesiredState, Goal, MAX_NUMBER, PendingRollout, RunState, StoredRevision, Versions,
-    name_pattern,
+    DesiredState, Goal, MAX_NUMBER, PendingRollout, ReleaseHeader, ReleaseKind, RemovedHistory,
+    RunState, ServiceVersion, StoredRevision, Versions, name_pattern,
 };
-use crate::model::{AnyContainer, Caller, ContainerSummary, Place};
+use crate::docker::labels;
+use crate::model::{AnyContainer, Caller, CallerKind, ContainerSummary, Place};
+
+/// The time in which an updater must start the successor of a removed container, in nanoseconds.
+const UPDATE_TIME: u64 = 10 * 60 * 1_000_000_000;
+/// With more replicas, the record of a service has no room for the changes of its revisions.
+const MAX_REPLICAS_WITH_CHANGES: usize = 100;
 
 /// A change that a command requests for a service.
 #[derive(Clone, Copy, derive_more::Debug)]
@@ -51,6 +57,8 @@ pub enum Intent<'a> {
         #[debug(skip)]
         container: &'a (dyn AnyContainer + Sync),
         is_last_container: bool,
+        /// Whether the client might be an updater, which creates a successor afterwards.
+        may_be_update: bool,
     },
     /// Removes the service with its history.
     Remove,
@@ -63,6 +71,18 @@ pub enum Intent<'a> {
         /// The [generation](DesiredState::generation) of the state that lacks these. After a later change, the intent has no effect.
         based_on: u64,
     },
+    /// Notes whether the deploy of the current revision has failed.
+    SetFailed(bool),
+    /// Logs the service in a release of its project.
+    Release {
+        header: &'a ReleaseHeader,
+        /// `None` if the release lacks the service.
+        version: Option<&'a ServiceVersion>,
+        /// If a rollback has changed the service, the ids of the revisions that it has rejected.
+        rejected: Option<&'a BTreeSet<String>>,
+    },
+    /// Deletes the releases, because a command has removed the last service of the project.
+    EndProject,
     Observe(Observation<'a>),
 }
 
@@ -79,6 +99,10 @@ pub enum Observation<'a> {
     EarlierCopy(&'a DesiredState),
     /// A node of version 0.1.4 or earlier changes containers without this state.
     EarlierRelease,
+    /// The revision with this id has completed as a job, after it has entered a release.
+    Job(&'a str),
+    /// Whether the project exists, and all nodes keep releases.
+    HasReleases(bool),
 }
 
 impl DesiredState {
@@ -94,6 +118,7 @@ impl DesiredState {
         next.apply(intent);
         next.state.drop_cancelled();
         next.trim_history();
+        next.limit_changes();
         next.state
     }
 }
@@ -113,9 +138,9 @@ impl Draft {
                 has_earlier_node: true,
             } => {
                 self.assign_manager(is_applied, &goal.name_pattern);
-                self.versions().pending = Some(goal.clone());
+                self.versions().pending = Some(goal.without_changes());
             }
-            Intent::Begin { goal, .. } => self.add_goal(goal.clone()),
+            Intent::Begin { goal, .. } => self.add_goal(goal.without_changes()),
             Intent::StartOnData(revision) => self.start_on_data(revision),
             Intent::UndoStartOnData(id) => {
                 if matches!(self.state.history(), [current, _, ..] if current.id == id) {
@@ -123,15 +148,25 @@ impl Draft {
                 }
             }
             Intent::Acknowledge(id) => {
-                let versions = &mut self.state.versions;
-                if let Some(current) = versions.history.first_mut()
-                    && (current.id == id && current.is_interrupted)
-                {
-                    // This is no new deploy, so it must not win against one.
-                    (current.is_interrupted, versions.generation) =
-                        (false, versions.generation + 1);
-                }
+                self.annotate(|index, revision| {
+                    revision.is_interrupted &= index > 0 || revision.id != id
+                });
             }
+            Intent::SetFailed(has_failed) => self.annotate(|index, revision| {
+                if index == 0 {
+                    revision.notes.has_failed = has_failed;
+                }
+            }),
+            Intent::Release {
+                header,
+                version,
+                rejected,
+            } => self
+                .state
+                .releases
+                .add(header, version, rejected, self.generation),
+            Intent::EndProject if !self.state.releases.is_complete => {}
+            Intent::EndProject => self.state.releases.clear(self.generation),
             Intent::Withdraw(caller) => self.withdraw(|goal| goal.caller == *caller),
             Intent::Deploy {
                 revision,
@@ -157,7 +192,8 @@ impl Draft {
             Intent::RemoveReplica {
                 container,
                 is_last_container,
-            } => self.remove_replica(container, is_last_container),
+                may_be_update,
+            } => self.remove_replica(container, is_last_container, may_be_update),
             Intent::Remove => self.remove(),
             Intent::Record {
                 adopted,
@@ -173,6 +209,22 @@ impl Draft {
     const fn versions(&mut self) -> &mut Versions {
         self.state.versions.generation = self.generation;
         &mut self.state.versions
+    }
+
+    /// Calls a function with the index of each revision in the history. Its changes are no deploy, so they must not win against one.
+    fn annotate(&mut self, change: impl Fn(usize, &mut StoredRevision)) {
+        let versions = &mut self.state.versions;
+        let before = versions.history.clone();
+        for (index, revision) in versions.history.iter_mut().enumerate() {
+            change(index, revision);
+        }
+        versions.generation += u64::from(versions.history != before);
+    }
+
+    fn limit_changes(&mut self) {
+        if self.state.replicas.len() > MAX_REPLICAS_WITH_CHANGES {
+            self.annotate(|_, revision| revision.notes.changes = None);
+        }
     }
 
     fn add_goal(&mut self, goal: PendingRollout) {
@@ -195,6 +247,10 @@ impl Draft {
     fn assign_manager(&mut self, is_applied: bool, name_pattern: &str) {
         if self.state.is_deployed() && self.state.is_applied() == is_applied {
             return;
+        }
+        if !self.state.releases.is_complete {
+            self.state.releases.clear(self.generation);
+            self.state.releases.is_complete = true;
         }
         let existing = BTreeSet::from_iter(self.state.numbers());
         for (number, (_, state)) in &mut self.state.replicas {
@@ -219,7 +275,7 @@ impl Draft {
 
     /// Keeps all earlier revisions, because the deploy can still be undone.
     fn start_on_data(&mut self, revision: &StoredRevision) {
-        let Some(current) = self.state.current().filter(|own| own.id != revision.id) else {
+        let Some(current) = self.state.current().filter(|own| !own.is_same(revision)) else {
             return;
         };
         let revision = StoredRevision {
@@ -247,14 +303,23 @@ impl Draft {
 
     /// Makes a revision the current one. If it is that already, it keeps its number and its time.
     fn push_revision(&mut self, mut revision: StoredRevision) {
+        // A restored service continues the numbers that its releases show.
+        let released = self
+            .state
+            .releases
+            .revisions()
+            .map(|earlier| earlier.number)
+            .max();
+        let last_number = revision.notes.rollback_to.and(released).unwrap_or_default();
         let history = &mut self.versions().history;
         match history.first() {
-            Some(current) if current.id == revision.id => {
+            Some(current) if current.is_same(&revision) => {
                 (revision.number, revision.deployed_at, revision.node) =
                     (current.number, current.deployed_at, current.node);
                 revision.is_interrupted = current.is_interrupted;
+                revision.notes.clone_from(&current.notes);
             }
-            current => revision.number = current.map_or(1, |current| current.number + 1),
+            current => revision.number = current.map_or(last_number, |current| current.number) + 1,
         }
         history.insert(0, revision);
         *history = distinct(history);
@@ -319,7 +384,13 @@ impl Draft {
     }
 
     /// Also removes a replica that was not adopted yet.
-    fn remove_replica(&mut self, container: &dyn AnyContainer, is_last_container: bool) {
+    fn remove_replica(
+        &mut self,
+        container: &dyn AnyContainer,
+        is_last_container: bool,
+        may_be_update: bool,
+    ) {
+        let history = self.state.history().to_vec();
         self.generation = self.generation.max(container.placed_at().saturating_add(1));
         self.withdraw(|_| true);
         if container.number() <= MAX_NUMBER {
@@ -328,6 +399,13 @@ impl Draft {
         }
         if is_last_container && self.state.numbers().next().is_none() {
             self.remove();
+            if may_be_update && !history.is_empty() && !container.labels().is_applied() {
+                let config_hash = container.labels().get(labels::CONFIG_HASH).to_owned();
+                self.versions().removed = Some(RemovedHistory {
+                    config_hash,
+                    history,
+                });
+            }
         }
     }
 
@@ -338,10 +416,18 @@ impl Draft {
         let earlier = self.state.replicas.get(&number);
         let after_removal = earlier.map_or(0, |(removed_at, _)| removed_at.saturating_add(1));
         let generation = container.placed_at().max(self.state.reset_at);
+        let removed = self.state.versions.removed.take();
         self.assign_manager(
             container.labels().is_applied(),
             &name_pattern(container.replica(), number),
         );
+        if let Some(removed) = removed
+            && removed.config_hash == container.labels().get(labels::CONFIG_HASH)
+            && Caller::of(container.labels())
+                .is_some_and(|caller| caller.kind == CallerKind::Anonymous)
+        {
+            self.versions().history = removed.history;
+        }
         let entry = (generation.max(after_removal), state);
         self.state.replicas.insert(number, entry);
     }
@@ -363,7 +449,7 @@ impl Draft {
             if self
                 .state
                 .current()
-                .is_some_and(|own| own.id == revision.id)
+                .is_some_and(|own| own.is_same(revision))
             {
                 // `compose scale` only gives the revision a later template, so it must not win against a deploy.
                 self.generation = self.state.versions.generation + 1;
@@ -386,6 +472,20 @@ impl Draft {
             }
             Observation::Containers(containers) => self.drop_pruned_replicas(containers),
             Observation::EarlierCopy(earlier) => self.note_overruled(earlier),
+            Observation::Job(id) => {
+                let log = &mut self.state.releases;
+                for entry in &mut log.entries {
+                    let revision = &mut entry.version.revision;
+                    if revision.id == id && !revision.notes.is_job {
+                        (revision.notes.is_job, log.generation) = (true, log.generation + 1);
+                    }
+                }
+            }
+            Observation::HasReleases(true) => self.add_first_release(),
+            Observation::HasReleases(false) if self.state.releases.is_complete => {
+                self.state.releases.clear(0)
+            }
+            Observation::HasReleases(false) => {}
             Observation::EarlierRelease if self.state.is_suspended() => {}
             Observation::EarlierRelease => {
                 let history = self.state.history().to_vec();
@@ -393,6 +493,23 @@ impl Draft {
                 let versions = self.versions();
                 (versions.history, versions.is_suspended) = (history, true);
             }
+        }
+    }
+
+    /// Makes the version that runs after an upgrade from 0.1.5 the first release.
+    fn add_first_release(&mut self) {
+        if let Some(version) = self
+            .state
+            .version()
+            .filter(|_| !self.state.releases.is_complete)
+        {
+            let header = ReleaseHeader {
+                number: 1,
+                deployed_at: version.revision.deployed_at,
+                node: version.revision.node,
+                kind: ReleaseKind::Deploy(None),
+            };
+            self.state.releases.add(&header, Some(&version), None, 0);
         }
     }
 
@@ -408,6 +525,11 @@ impl Draft {
     /// Drops the replicas of Compose that have ended and have no container, so that the projects of CI jobs do not pile up.
     fn drop_pruned_replicas(&mut self, containers: &[&ContainerSummary]) {
         let state = &mut self.state;
+        if self.generation > state.removed_at().saturating_add(UPDATE_TIME)
+            && state.versions.removed.take().is_some()
+        {
+            state.versions.generation += 1;
+        }
         if !state.exists() || state.pending().is_some() {
             return;
         }
@@ -432,12 +554,12 @@ impl Draft {
             return;
         };
         let has_its_number =
-            |other: &StoredRevision| other.number == lost.number && other.id != lost.id;
+            |other: &StoredRevision| other.number == lost.number && !other.is_same(lost);
         let was_unknown =
             current.number < lost.number || state.history().iter().any(has_its_number);
         // An interrupted revision also leaves the history if it has not started.
         if was_unknown
-            && current.id != lost.id
+            && !current.is_same(lost)
             && !lost.is_interrupted
             && earlier.versions.generation > state.removed_at()
         {
@@ -449,6 +571,8 @@ impl Draft {
 /// Returns the latest revisions of a history, each of them once.
 fn distinct(history: &[StoredRevision]) -> Vec<StoredRevision> {
     let mut ids = BTreeSet::new();
-    let first = history.iter().filter(|revision| ids.insert(&revision.id));
+    let first = history
+        .iter()
+        .filter(|revision| ids.insert((&revision.id, revision.variant)));
     first.take(Revision::MAX_KEPT).cloned().collect()
 }

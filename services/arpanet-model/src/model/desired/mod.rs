@@ -7,6 +7,7 @@
 
 mod comparison;
 mod intent;
+mod releases;
 mod revision;
 #[cfg(test)]
 mod tests;
@@ -18,7 +19,10 @@ use serde::{Deserialize, Serialize};
 
 pub use self::comparison::Difference;
 pub use self::intent::{Intent, Observation};
-pub use self::revision::{PendingRollout, StoredRevision};
+pub use self::releases::{
+    Project, ReleaseHeader, ReleaseKind, ReleaseLog, ServiceVersion, rolled_back,
+};
+pub use self::revision::{PendingRollout, RevisionNotes, StoredRevision};
 use super::inventory::is_default;
 use super::{AnyContainer, ContainerSummary, ServiceId};
 use crate::docker::ContainerNameBuf;
@@ -54,6 +58,8 @@ pub struct DesiredState {
     /// The generation at which a goal was last withdrawn. The containers of that rollout are older.
     #[serde(skip_serializing_if = "is_default")]
     withdrawn_at: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    releases: ReleaseLog,
 }
 
 /// What a client has last requested for a replica. At the same generation, a later variant wins.
@@ -94,6 +100,16 @@ struct Versions {
     pending: Option<PendingRollout>,
     #[serde(skip_serializing_if = "is_default")]
     is_suspended: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    removed: Option<RemovedHistory>,
+}
+
+/// The history of a service that has just lost its last container. Updaters such as Watchtower create the successor only then.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct RemovedHistory {
+    /// The label that an updater copies to the successor.
+    config_hash: String,
+    history: Vec<StoredRevision>,
 }
 
 impl DesiredState {
@@ -114,10 +130,17 @@ impl DesiredState {
         ServiceId::from_name(&self.name)
     }
 
+    pub fn project(&self) -> &str {
+        self.name.split('/').next().unwrap_or_default()
+    }
+
     /// Adds the changes of another copy. The order of the copies does not matter.
     pub fn merge(&mut self, other: &Self) {
         if self.versions < other.versions {
             self.versions.clone_from(&other.versions);
+        }
+        if self.releases < other.releases {
+            self.releases.clone_from(&other.releases);
         }
         merge_entries(&mut self.replicas, &other.replicas);
         merge_entries(&mut self.goals, &other.goals);
@@ -209,6 +232,16 @@ impl DesiredState {
         self.is_deployed() || self.pending().is_some()
     }
 
+    /// Whether the service exists, or an updater might be replacing its last container. A project ends with the last such service.
+    pub fn keeps_project(&self) -> bool {
+        self.exists() || self.versions.removed.is_some()
+    }
+
+    /// Whether it only cancels earlier copies.
+    pub fn is_tombstone(&self) -> bool {
+        !self.keeps_project() && self.releases.entries.is_empty()
+    }
+
     fn is_deployed(&self) -> bool {
         self.numbers().next().is_some() || self.is_suspended()
     }
@@ -261,10 +294,23 @@ impl DesiredState {
         self.history().first()
     }
 
+    /// Iterates over the revisions to which a rollback can return, with the latest one first. It can yield a revision twice.
+    pub fn deployed_revisions(&self) -> impl Iterator<Item = &StoredRevision> {
+        let removed = self
+            .versions
+            .removed
+            .iter()
+            .flat_map(|removed| &removed.history);
+        self.whole_history()
+            .iter()
+            .chain(removed)
+            .chain(self.releases.revisions())
+    }
+
     /// Iterates over the revisions whose templates and images the cluster must keep.
     pub fn kept_revisions(&self) -> impl Iterator<Item = &StoredRevision> {
         let goals = self.pending_goals().map(|goal| &goal.revision);
-        self.whole_history().iter().chain(goals)
+        self.deployed_revisions().chain(goals)
     }
 
     pub fn overruled(&self) -> Option<&StoredRevision> {

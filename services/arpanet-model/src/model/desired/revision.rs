@@ -1,7 +1,7 @@
 //! The revisions in a history, and the goal of a rollout.
 
 use arpanet_core::NodeAddr;
-use arpanet_core::deployment::Revision;
+use arpanet_core::deployment::{Changes, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::model::Caller;
@@ -37,9 +37,33 @@ pub struct StoredRevision {
     /// Whether it might have started on data during a deploy whose client has received no result. That client might not know it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_interrupted: bool,
+    /// Distinguishes the revisions with one id. The id comes from labels, which show neither inline configs nor an updater's new image.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub variant: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub notes: RevisionNotes,
+}
+
+/// The fields of a [`Revision`] that describe its deploy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RevisionNotes {
+    #[serde(skip_serializing_if = "is_default")]
+    pub changes: Option<Changes>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub rollback_to: Option<u64>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_failed: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_job: bool,
 }
 
 impl StoredRevision {
+    /// Whether both are the same version of a service. They can come from different deploys.
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.id == other.id && self.variant == other.variant
+    }
+
     /// Whether it has data that is not declared safe for other revisions.
     pub const fn has_exclusive_data(&self) -> bool {
         self.has_data && !self.is_shareable
@@ -47,14 +71,19 @@ impl StoredRevision {
 
     pub fn describe(&self) -> Revision {
         let (image, image_id) = (self.image.clone(), self.image_id.clone());
-        Revision::new(
+        let mut revision = Revision::new(
             self.number,
             image,
             image_id,
             self.deployed_at,
             self.node,
             self.has_data,
-        )
+        );
+        revision.changes.clone_from(&self.notes.changes);
+        revision.rollback_to = self.notes.rollback_to;
+        revision.has_failed = self.notes.has_failed;
+        revision.is_job = self.notes.is_job;
+        revision
     }
 }
 
@@ -70,4 +99,13 @@ pub struct PendingRollout {
     /// Whether the goal only scales or starts the service. If another deploy wins meanwhile, the replicas get that revision.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keeps_revision: bool,
+}
+
+impl PendingRollout {
+    /// Returns a copy that is small enough for a record. The node that finishes a rollout finds the changes again.
+    pub(super) fn without_changes(&self) -> Self {
+        let mut goal = self.clone();
+        goal.revision.notes.changes = None;
+        goal
+    }
 }

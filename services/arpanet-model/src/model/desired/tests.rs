@@ -21,6 +21,14 @@ fn revision(id: &str) -> StoredRevision {
         creator: None,
         image_nodes: Vec::new(),
         is_interrupted: false,
+        variant: 0,
+        notes: RevisionNotes {
+            changes: serde_json::from_value(
+                json!({"earlier_image": "i".repeat(255), "variables": ["V".repeat(397)]}),
+            )
+            .ok(),
+            ..RevisionNotes::default()
+        },
     }
 }
 
@@ -44,7 +52,10 @@ fn deployed(id: &str, replicas: u32) -> DesiredState {
 
 fn goal(id: &str) -> PendingRollout {
     PendingRollout {
-        revision: revision(id),
+        revision: StoredRevision {
+            notes: RevisionNotes::default(),
+            ..revision(id)
+        },
         replicas: 200,
         caller: Caller::new("0.1".parse().unwrap(), CallerKind::Repair),
         name_pattern: "shop-web-#".to_owned(),
@@ -71,8 +82,26 @@ fn remove_replica(state: &DesiredState, number: u32, now: u64) -> DesiredState {
     let intent = Intent::RemoveReplica {
         container: &replica(number),
         is_last_container: false,
+        may_be_update: false,
     };
     state.next(intent, now)
+}
+
+fn release(state: &DesiredState, number: u64, now: u64) -> DesiredState {
+    let header = &ReleaseHeader {
+        number,
+        deployed_at: 1 << 32,
+        node: "255.254".parse().unwrap(),
+        kind: ReleaseKind::Deploy(Some("n".repeat(100))),
+    };
+    state.next(
+        Intent::Release {
+            header,
+            version: state.version().as_ref(),
+            rejected: None,
+        },
+        now,
+    )
 }
 
 fn merged(mut left: DesiredState, right: &DesiredState) -> DesiredState {
@@ -90,7 +119,7 @@ fn copies_merge_to_the_same_state_in_any_order() {
             // The clocks differ, and can be behind the state.
             let (now, number) = (NOW + random.random_range(0..20), random.random_range(1..4));
             let (id, pending) = (step.to_string(), copy.pending().cloned());
-            *copy = match (random.random_range(0..13), pending) {
+            *copy = match (random.random_range(0..16), pending) {
                 (0, _) => deploy(copy, &id, number, now),
                 (1, _) => copy.next(Intent::Scale(&(1..=number).collect()), now),
                 (2, _) => copy.next(
@@ -103,6 +132,8 @@ fn copies_merge_to_the_same_state_in_any_order() {
                 (6, Some(goal)) => copy.next(Intent::Withdraw(&goal.caller), now),
                 (7, Some(goal)) => copy.next(Intent::StartOnData(&goal.revision), now),
                 (6..10, _) => begin(copy, &goal(&id), now),
+                (10 | 11, _) => release(copy, u64::from(step) + 1, now),
+                (12, _) => copy.next(Intent::EndProject, now),
                 _ => merged(copy.clone(), &other),
             };
         }
@@ -192,21 +223,40 @@ fn an_earlier_release_ends_all_but_the_history() {
 #[test]
 fn the_largest_states_fit_into_a_record() {
     // Only Compose has more than 200 replicas, and only its rollbacks have goals.
-    for (replicas, goals) in [(1_000, 1), (200, 10)] {
+    for (replicas, goals) in [(1_000, 1), (200, 10), (100, 10)] {
         let mut state = deployed("first", 1);
-        for id in ["second", "third", "fourth"] {
-            state = deploy(&state, id, replicas, NOW);
+        for (number, id) in [(1, "second"), (2, "third"), (3, "fourth")] {
+            state = release(&deploy(&state, id, replicas, NOW), number, NOW);
         }
         state = state.next(Intent::SetAll(RunState::Stopped(u32::MAX)), NOW);
         for _ in 0..goals {
             state = begin(&state, &goal("fifth"), NOW);
         }
         state = state.next(Intent::StartOnData(&revision("fifth")), NOW);
-        let text = json!([state]).to_string();
-        assert!(text.len() < 16 << 10, "{}", text.len());
-        assert_eq!(
-            serde_json::from_str::<Vec<DesiredState>>(&text).unwrap(),
-            [state]
+        let (service, releases) = state.split();
+        let parts = [service, releases.unwrap()].map(|part| {
+            let text = json!([part]).to_string();
+            assert!(text.len() < 16 << 10, "{replicas}: {}", text.len());
+            serde_json::from_str::<Vec<DesiredState>>(&text).unwrap()
+        });
+        assert_eq!(merge_states(parts.iter().flatten())["shop/web"], state);
+    }
+}
+
+#[test]
+fn the_history_of_a_removed_container_waits_ten_minutes_for_an_updater() {
+    let intent = Intent::RemoveReplica {
+        container: &replica(1),
+        is_last_container: true,
+        may_be_update: true,
+    };
+    let removed = deployed("first", 1).next(intent, NOW);
+    assert_eq!(removed.history(), []);
+    for (minutes, kept) in [(9, 1), (11, 0)] {
+        let later = removed.next(
+            Intent::Observe(Observation::Containers(&[])),
+            NOW + minutes * 60_000_000_000,
         );
+        assert_eq!(merged(later, &removed).kept_revisions().count(), kept);
     }
 }

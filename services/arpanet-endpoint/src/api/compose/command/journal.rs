@@ -17,7 +17,7 @@ use crate::docker::{
 };
 use crate::error::Error;
 use crate::model::{
-    AnyContainer, ContainerSummary, Defect, Generation, ServiceId, means, split_temporary,
+    AnyContainer, ContainerSummary, Defect, Generation, Place, ServiceId, means, split_temporary,
 };
 use crate::services::aside;
 use crate::transport::{Nodes, OpenCall, RECONNECTION_TIME};
@@ -202,6 +202,10 @@ pub(super) struct Journal {
     pub(super) last_activity: Instant,
     /// The clients that have taken a step. The nodes of their containers wait as long as these calls are open.
     pub(super) calls: BTreeMap<Client, OpenCall>,
+    /// Lets the readers of the releases wait for the result.
+    pub(super) project_call: Option<OpenCall>,
+    /// The keys of the containers that had never run when the client requested their start.
+    pub(super) first_starts: BTreeSet<ContainerKeyBuf>,
     pub(super) runs: Arc<Runs>,
     /// Whether its client has left without an error. The successors that have not started then stay.
     pub(super) is_interrupted: bool,
@@ -238,6 +242,8 @@ impl Journal {
             activities: 0,
             last_activity: Instant::now(),
             calls: BTreeMap::new(),
+            project_call: None,
+            first_starts: BTreeSet::new(),
             runs,
             is_interrupted: false,
             has_seen_defect: false,
@@ -493,6 +499,9 @@ impl Journal {
     /// Notes the request for a start. The client has then stopped waiting for the container's dependencies, which can be optional.
     pub(super) fn note_start(&mut self, container: &Container) {
         self.requested.insert(container.key().to_owned());
+        if container.status() == Status::Created || container.place() == Place::Next {
+            self.first_starts.insert(container.key().to_owned());
+        }
         for dependency in container.labels().dependencies() {
             self.unmet.remove(dependency.service);
         }

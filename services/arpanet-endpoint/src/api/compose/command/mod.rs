@@ -12,6 +12,7 @@ mod orphans;
 mod readers;
 pub(in crate::api) mod recovery;
 mod registry;
+pub(in crate::api) mod release;
 pub(in crate::api) mod starts;
 mod takeover;
 mod undo;
@@ -36,6 +37,7 @@ use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Caller, Capability, Generation, Order, Place};
 use crate::services::aside::SetAside;
 use crate::services::creation;
+use crate::services::revisions::releases;
 use crate::transport::{Engine, Filters};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -117,6 +119,9 @@ impl Command {
         let open_call = || site.open_call(client.new_caller(site.local.node));
         let caller = {
             let mut journal = self.journal.lock();
+            journal
+                .project_call
+                .get_or_insert_with(|| releases::open_command(site, &self.project));
             // The file of the next run can have the orphans of an interrupted one again.
             if client.is_compose() && !journal.has_run(client) && !journal.is_connected() {
                 (journal.held, journal.begun) = (Vec::new(), Instant::now());

@@ -110,7 +110,9 @@ pub(super) async fn remove(inventories: &Inventories, part: &Part) -> Result<()>
                 ending::prepare(live, &End::Removal { is_forced: true }).await?;
                 engine.remove(current.id(), RemovalOptions::FORCED).await
             });
-            inventories.with_removal(&current, true, removal).await
+            inventories
+                .with_removal(&current, true, false, removal)
+                .await
         }
         Ok(Found::Lost(lost)) => {
             let mut deferred = Deferred::default();

@@ -98,6 +98,12 @@ impl Commands {
             !(journal.is_past_creations() || follows_stop)
                 || (journal.failure.is_some() && journal.has_run(client) && journal.has_client())
         };
+        if !self
+            .find(all_labels, client)
+            .is_some_and(|command| continues(&command))
+        {
+            self.wait_for_release(project).await;
+        }
         // Concurrent requests of one client must get the same command.
         let command = {
             let _lock = self.beginning.lock();

@@ -35,13 +35,19 @@ pub(super) async fn finish(command: &Command) {
     if std::mem::replace(&mut command.journal.lock().is_finished, true) {
         return;
     }
+    let outcome = command
+        .journal
+        .lock()
+        .outcome(&command.inventories.site.nodes());
     let stopped = std::mem::take(&mut command.journal.lock().stopped);
     join_all(Vec::from_iter(
         stopped.values().map(|own| discard(command, own)),
     ))
     .await;
+    super::release::store(command, outcome).await;
     let mut journal = command.journal.lock();
     journal.is_over = true;
+    journal.project_call = None;
     journal.calls.clear();
 }
 

@@ -1,0 +1,76 @@
+//! Connects a command with the releases of its project.
+
+use tokio::time::{Instant, sleep};
+
+use super::journal::{Outcome, QUIET_TIME};
+use super::{Command, Commands, POLL_INTERVAL, undo};
+use crate::docker::{Labels, labels};
+use crate::inventory::Inventories;
+use crate::model::{AnyContainer, Caller, ContainerSummary, ServiceId, revision_of};
+use crate::services::revisions::releases;
+
+impl Commands {
+    /// Waits until an `up` that has just ended has stored its release. The next command would otherwise replace its containers first.
+    pub(super) async fn wait_for_release(&self, project: &str) {
+        let (site, nodes) = (&self.inventories.site, self.inventories.site.nodes());
+        if let Some(command) = self.all().remove(project)
+            && command.journal.lock().outcome(&nodes) == Outcome::Deployed
+        {
+            self.wait(async move { undo::finish(&command).await }).await;
+        }
+        let is_unrecorded = |known: &&ContainerSummary| {
+            known.labels().get(labels::PROJECT) == project
+                && known.is_from_client()
+                && self
+                    .inventories
+                    .desired(&known.unit())
+                    .current()
+                    .is_none_or(|current| current.generation < known.placed_at())
+        };
+        let latest = nodes
+            .containers()
+            .filter(is_unrecorded)
+            .max_by_key(|known| known.placed_at());
+        let deadline = Instant::now() + 2 * QUIET_TIME;
+        if let Some(caller) = latest
+            .and_then(|known| Caller::of(known.labels()))
+            .filter(|caller| caller.node != site.local.node)
+        {
+            while Instant::now() < deadline && !site.has_ended(&caller).await {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Stores the result of a command that has ended.
+pub(super) async fn store(command: &Command, outcome: Outcome) {
+    let (inventories, project) = (&command.inventories, &command.project);
+    let keys = command.journal.lock().first_starts.clone();
+    let is_own = |known: &ContainerSummary| keys.contains(known.key());
+    if outcome != Outcome::Other
+        && !project.is_empty()
+        && inventories.has_releases()
+        && let Err(error) =
+            releases::end_command(inventories, project, is_own, outcome == Outcome::Failed).await
+    {
+        tracing::warn!(project, fault = ?error.fault, "could not store a release");
+    }
+}
+
+/// Returns the end of a sentence about a new container, if a rollback has rejected its revision.
+pub(in crate::api) fn warn_if_rejected(
+    inventories: &Inventories,
+    all_labels: Labels<'_>,
+) -> Option<String> {
+    let (service, id) = (ServiceId::declared(all_labels)?, revision_of(all_labels));
+    let desired = inventories.desired(&service);
+    // Compose uploads inline configs only later.
+    let verb = match desired.current() {
+        Some(current) if current.id == id => "might have",
+        _ => "has",
+    };
+    desired.releases().has_rejected(&id).then(|| format!(
+        "{verb} the version of {service} that a rollback has rejected; correct the compose file, or roll back again"
+    ))
+}

@@ -1,0 +1,304 @@
+//! Returns a project to an earlier release. Each service gets its revision as in its own [`rollback`].
+//!
+//! Services that the release lacks are removed last, because the present versions of the others might need them.
+
+use std::sync::Arc;
+
+use arpanet_core::application::ServingState;
+use arpanet_core::deployment::{
+    Applied, ApplyEvent, Operation, ProjectRollback, RollbackAction, RollbackRequest, RollbackStep,
+    Update,
+};
+use arpanet_core::{Error, ErrorKind, Result};
+
+use super::rollback::{self, Target};
+use super::successors::Neighbours;
+use super::{Events, creator, history, removal, run_state, spawn_operation, target};
+use crate::decisions::rollback::{Candidate, Step, plan};
+use crate::model::{
+    AnyContainer, DesiredState, Intent, Project, ReleaseKind, ServiceId, ServiceVersion,
+};
+use crate::services::Services;
+use crate::services::revisions::images;
+use crate::services::revisions::releases::NewRelease;
+use crate::transport::ClusterLock;
+
+/// Returns when it is this call's turn, and the release is known.
+pub(super) async fn begin(
+    services: Arc<Services>,
+    name: String,
+    request: RollbackRequest,
+) -> Result<Operation<ApplyEvent, ProjectRollback>> {
+    let site = Arc::clone(&services.site);
+    let turn = site.lock(ClusterLock::Rollback(name.clone())).await?;
+    if let Some(entry_node) = history::wait_for_command(&services, &name).await? {
+        return Err(rollback::being_deployed(&name, &entry_node));
+    }
+    let project = history::read_project(&services, &name)?;
+    let to = select(&services, &name, &project, &request)?;
+    let mut states = project.0;
+    // A failed `up` can have created a service without starting it.
+    for service in site
+        .nodes()
+        .containers()
+        .filter_map(AnyContainer::managed_service)
+    {
+        if service.project() == Some(&name) {
+            states
+                .entry(service.to_string())
+                .or_insert_with(|| DesiredState::new(&service));
+        }
+    }
+    Ok(spawn_operation(&site, |events| async move {
+        let (_turn, mut candidates) = (turn, Vec::new());
+        for state in states.into_values() {
+            let earlier = state.releases().version_in(to).cloned();
+            candidates.push(target::survey(&services, state, earlier, &request).await?);
+        }
+        let mut steps = plan(&candidates, &request);
+        let mut result =
+            ProjectRollback::new(to, steps.iter().map(describe).collect(), None, Vec::new());
+        steps.retain(|step| step.action.is_change());
+        let execution = Execution {
+            services,
+            steps,
+            events,
+        };
+        result.warnings = execution.check().await?;
+        if !request.dry_run && !execution.steps.is_empty() {
+            result.warnings = execution.run().await?;
+            let mut release = NewRelease::of_project(&name, ReleaseKind::ProjectRollback(to));
+            for Step { candidate, .. } in &execution.steps {
+                let revision = candidate.version().map(|version| &version.revision);
+                release.rejected.insert(
+                    candidate.desired.service(),
+                    candidate
+                        .desired
+                        .rejected_by(revision, &candidate.containers),
+                );
+            }
+            result.release = release.store(&execution.services.inventories).await?;
+        }
+        Ok(result)
+    }))
+}
+
+/// Returns the number of the requested release. After a deploy that has failed halfway, the default is the latest one.
+fn select(
+    services: &Services,
+    name: &str,
+    project: &Project,
+    request: &RollbackRequest,
+) -> Result<u64> {
+    let nodes = services.site.nodes();
+    let has_unreleased_deploy = project.values().any(|state| {
+        let Some(version) = state
+            .releasable_version()
+            .filter(|own| !state.is_job(&own.revision))
+        else {
+            return false;
+        };
+        let containers = services.inventories.replicas_of(&nodes, &state.service());
+        (!state.releases().is_latest(Some(&version))
+            && version.revision.notes.rollback_to.is_none())
+            || containers.iter().any(|known| {
+                known.is_serving()
+                    && known.revision() != version.revision.id
+                    && known.is_from_client()
+            })
+    });
+    let numbers = Vec::from_iter(project.headers().iter().map(|header| header.number));
+    match request.to {
+        Some(number) if numbers.contains(&number) => Ok(number),
+        Some(number) => Err(history::unknown_number(format!("{name} has no release {number}"), numbers)),
+        None => numbers.get(usize::from(!has_unreleased_deploy)).copied().ok_or_else(|| {
+            let error = Error::new(ErrorKind::NotFound, format!("{name} has no earlier release"));
+            error.with_hint("deploy the earlier version, or roll back a single service that has an earlier revision")
+        }),
+    }
+}
+
+fn describe(Step { candidate, action }: &Step<'_>) -> RollbackStep {
+    let revision = candidate.version().map(|version| {
+        let mut revision = version.revision.describe();
+        revision.number = revision.rollback_to.take().unwrap_or(revision.number);
+        revision
+    });
+    RollbackStep::new(candidate.desired.name().clone(), *action, revision)
+}
+
+/// The steps of a plan that change containers.
+struct Execution<'a> {
+    services: Arc<Services>,
+    steps: Vec<Step<'a>>,
+    events: Events<ApplyEvent, ProjectRollback>,
+}
+
+impl Execution<'_> {
+    /// Fails if a step lacks its image or its files, and returns the warnings of the plan.
+    async fn check(&self) -> Result<Vec<String>> {
+        let warnings = Vec::new();
+        for Step { candidate, .. } in &self.steps {
+            if let Some(version) = candidate.version() {
+                images::find(&self.services, &version.revision).await?;
+                creator::find(
+                    &self.services,
+                    &candidate.desired.service(),
+                    &version.revision,
+                )?;
+            }
+        }
+        Ok(warnings)
+    }
+
+    /// Takes all steps, and returns their warnings. After an error, undoes them.
+    async fn run(&self) -> Result<Vec<String>> {
+        let mut warnings = Vec::new();
+        for (index, step) in self.steps.iter().enumerate() {
+            let error = match self.take(step).await {
+                Ok(own) => {
+                    warnings.extend(own);
+                    continue;
+                }
+                Err(error) => error,
+            };
+            let remaining = self.undo(&self.steps[..=index]).await;
+            let outcome = match remaining.is_empty() {
+                true => "was undone".to_owned(),
+                false => format!("could not be undone for {}", remaining.join(", ")),
+            };
+            let (service, cause) = (step.candidate.desired.name(), error.message_with_causes());
+            let message = format!("the rollback has failed at {service}, and {outcome}: {cause}");
+            let hint = error
+                .hint()
+                .unwrap_or("correct the cause, and repeat the rollback");
+            return Err(Error::new(error.kind(), message).with_hint(hint.to_owned()));
+        }
+        Ok(warnings)
+    }
+
+    /// Returns the steps for the services from which a candidate takes over.
+    fn predecessors_of(&self, candidate: &Candidate) -> Vec<&Step<'_>> {
+        self.steps
+            .iter()
+            .filter(|step| candidate.succeeds(step.candidate))
+            .collect()
+    }
+
+    async fn take(&self, step: &Step<'_>) -> Result<Vec<String>> {
+        let (services, candidate) = (&*self.services, step.candidate);
+        let service = candidate.desired.service();
+        let Some(version) = candidate.version() else {
+            match step.action {
+                RollbackAction::Stop => run_state::stop(services, &service).await?,
+                _ => self.remove(&service).await?,
+            }
+            return Ok(Vec::new());
+        };
+        let mut neighbours = Neighbours::default();
+        for Step {
+            candidate: other,
+            action,
+        } in self.predecessors_of(candidate)
+        {
+            if candidate.needs_name_of(other) && *action == RollbackAction::Remove {
+                removal::dismiss(services, &other.desired.service(), &self.events).await?;
+            } else if other.has_exclusive_data() {
+                run_state::stop(services, &other.desired.service()).await?;
+            }
+            neighbours.replaced.push(other.desired.name().clone());
+        }
+        for Step {
+            candidate: other, ..
+        } in &self.steps
+        {
+            if other
+                .containers
+                .iter()
+                .any(|known| known.state() != ServingState::Running)
+            {
+                neighbours
+                    .skipped_sidecars
+                    .push(other.desired.name().clone());
+            }
+        }
+        Ok(self.deploy(service, version, neighbours).await?.warnings)
+    }
+
+    async fn deploy(
+        &self,
+        service: ServiceId,
+        version: &ServiceVersion,
+        neighbours: Neighbours,
+    ) -> Result<Applied> {
+        let target = Target::Planned(Box::new(version.clone()), neighbours);
+        let mut operation = rollback::begin(Arc::clone(&self.services), service, target).await?;
+        while let Some(event) = operation.next().await {
+            let _ = self.events.try_send(Update::Event(event));
+        }
+        operation.finished().await
+    }
+
+    async fn remove(&self, service: &ServiceId) -> Result<()> {
+        let _turn = self
+            .services
+            .site
+            .lock(ClusterLock::Apply(service.clone()))
+            .await?;
+        removal::dismiss(&self.services, service, &self.events).await?;
+        Ok(self
+            .services
+            .inventories
+            .store_intent(service, Intent::Remove)
+            .await?)
+    }
+
+    /// Undoes these steps, and returns the names of the services for which that has failed.
+    async fn undo(&self, taken: &[Step<'_>]) -> Vec<String> {
+        // A service can return only after its successor has released its data and its ports.
+        let mut order = Vec::<&Step<'_>>::new();
+        for step in taken.iter().rev() {
+            order.retain(|other| !step.candidate.succeeds(other.candidate));
+            order.push(step);
+            order.extend(self.predecessors_of(step.candidate));
+        }
+        let mut remaining = Vec::new();
+        for Step { candidate, .. } in order {
+            if let Err(error) = self.return_to(&candidate.desired).await {
+                tracing::warn!(service = candidate.desired.name(), kind = ?error.kind(), "could not undo a step of a rollback");
+                remaining.push(candidate.desired.name().clone());
+            }
+        }
+        remaining
+    }
+
+    /// Gives a service the revision and the run state that it had `before`.
+    async fn return_to(&self, before: &DesiredState) -> Result<()> {
+        let (inventories, service) = (&self.services.inventories, before.service());
+        let Some(version) = before.version() else {
+            return self.remove(&service).await;
+        };
+        let (now, nodes) = (inventories.desired(&service), self.services.site.nodes());
+        let containers = inventories.replicas_of(&nodes, &service);
+        let is_unchanged = now
+            .current()
+            .is_some_and(|current| current.is_same(&version.revision))
+            && now.pending().is_none()
+            && (before.is_stopped() || !now.is_stopped())
+            && now
+                .missing(containers.iter().map(|known| known.number()))
+                .next()
+                .is_none()
+            && !containers
+                .iter()
+                .any(|known| known.is_serving() && now.is_outdated(*known));
+        if !is_unchanged && !before.is_job(&version.revision) {
+            self.deploy(service.clone(), &version, Neighbours::default())
+                .await?;
+        }
+        match before.is_stopped() {
+            true => run_state::stop(&self.services, &service).await,
+            false => Ok(()),
+        }
+    }
+}

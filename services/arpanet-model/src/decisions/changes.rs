@@ -1,0 +1,103 @@
+//! Finds the names of everything that differs between two revisions of a service.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use arpanet_core::deployment::Changes;
+use arpanet_core::label;
+use serde_json::{Value, json};
+
+use crate::docker::{Json, Settings, labels};
+
+/// The limit of all names together, in JSON. A record has several revisions.
+const MAX_BYTES: usize = 400;
+/// The fields that are compared separately.
+const SEPARATE_FIELDS: [&str; 5] = ["Image", "Env", "Labels", "HostConfig", "NetworkingConfig"];
+
+/// The content of a revision.
+#[derive(Debug)]
+pub struct Content<'a> {
+    pub image_id: &'a str,
+    pub settings: Settings,
+    /// The digests of its uploaded files, by their paths.
+    pub files: BTreeMap<String, String>,
+}
+
+impl Content<'_> {
+    pub fn changes_since(&self, earlier: &Self) -> Changes {
+        let (mut changes, mut bytes) = (Changes::default(), 0);
+        let name = earlier.settings.image();
+        if (name, earlier.image_id) != (self.settings.image(), self.image_id) {
+            changes.earlier_image = Some(name.to_owned());
+        }
+        for (list, names) in [
+            (&mut changes.files, differing(&earlier.files, &self.files)),
+            (
+                &mut changes.variables,
+                differing(&earlier.variables(), &self.variables()),
+            ),
+            (
+                &mut changes.settings,
+                differing(&earlier.fields(), &self.fields()),
+            ),
+        ] {
+            for name in names {
+                bytes += json!(name).to_string().len() + 1;
+                match bytes <= MAX_BYTES {
+                    true => list.push(name),
+                    false => changes.omitted += 1,
+                }
+            }
+        }
+        changes
+    }
+
+    fn variables(&self) -> BTreeMap<String, String> {
+        let items = self.settings.json.field("Env").texts();
+        let pairs = items.filter_map(|item| item.split_once('='));
+        pairs
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .collect()
+    }
+
+    /// Returns the other settings that have a value, by their names in Docker's API.
+    fn fields(&self) -> BTreeMap<String, String> {
+        let (settings, mut user_labels) = (&self.settings, self.settings.labels().to_map());
+        user_labels.retain(|name, value| {
+            !name.starts_with(labels::COMPOSE_PREFIX)
+                && name != label::REVISION
+                && !value.is_empty()
+        });
+        let derived = json!({"Labels": user_labels, "NetworkingConfig": settings.endpoints()});
+        let general = settings
+            .json
+            .entries()
+            .filter(|(name, _)| !SEPARATE_FIELDS.contains(&name.as_str()));
+        let all = general
+            .chain(settings.json.field("HostConfig").entries())
+            .chain(derived.entries());
+        let to_text = |(name, value): (&String, &Value)| {
+            // Compose lists mounts in a random order.
+            let text = match name.as_str() {
+                "Binds" | "Mounts" | "ExtraHosts" | "Ulimits" => String::from_iter(
+                    BTreeSet::from_iter(value.items().iter().map(Value::to_string)),
+                ),
+                _ => value.to_string(),
+            };
+            (name.clone(), text)
+        };
+        all.filter(|(_, value)| value.has_value())
+            .map(to_text)
+            .collect()
+    }
+}
+
+fn differing(
+    earlier: &BTreeMap<String, String>,
+    later: &BTreeMap<String, String>,
+) -> BTreeSet<String> {
+    let names = earlier.keys().chain(later.keys());
+    names
+        .filter(|name| earlier.get(*name) != later.get(*name))
+        .cloned()
+        .collect()
+}

@@ -1,0 +1,249 @@
+//! Decides what a rollback does with each service, and in which order. The rollback of one service is a plan with one step.
+
+use std::collections::BTreeSet;
+
+use arpanet_core::deployment::{Changes, RollbackAction, RollbackRequest};
+
+use super::ports::RequestedPorts;
+use crate::docker::{Labels, Settings, labels};
+use crate::model::{
+    AnyContainer, ContainerSummary, DataKind, DesiredState, ServiceId, ServiceVersion, data_of,
+    policy, replica_name,
+};
+
+/// Whether one of these containers waits for the completion of a service.
+pub fn is_awaited<'a>(
+    service: &ServiceId,
+    containers: impl Iterator<Item = &'a ContainerSummary>,
+) -> bool {
+    let mut of_project = containers
+        .map(AnyContainer::labels)
+        .filter(|other| Some(other.get(labels::PROJECT)) == service.project());
+    of_project.any(|other| {
+        other
+            .dependencies()
+            .any(|item| item.awaits_completion && dependency_id(other, item.service) == *service)
+    })
+}
+
+fn dependency_id(dependent: Labels<'_>, name: &str) -> ServiceId {
+    ServiceId::in_project(dependent.get(labels::PROJECT), name)
+}
+
+/// A service as it is, and as a rollback would make it.
+#[derive(Debug)]
+pub struct Candidate {
+    pub desired: DesiredState,
+    pub containers: Vec<ContainerSummary>,
+    /// See [`is_awaited`].
+    pub is_awaited: bool,
+    /// Its earlier version with the settings of that, or `None` if the release lacks the service.
+    pub target: Option<(ServiceVersion, Settings)>,
+}
+
+#[derive(Debug)]
+pub struct Step<'a> {
+    pub candidate: &'a Candidate,
+    pub action: RollbackAction,
+}
+
+impl Candidate {
+    pub fn version(&self) -> Option<&ServiceVersion> {
+        self.target.as_ref().map(|(version, _)| version)
+    }
+
+    fn has_data(&self) -> bool {
+        self.desired
+            .current()
+            .is_some_and(|current| current.has_data)
+            || self.containers.iter().any(|known| known.data.is_some())
+    }
+
+    /// Whether another version must not run beside it.
+    pub fn has_exclusive_data(&self) -> bool {
+        self.containers
+            .iter()
+            .any(ContainerSummary::has_exclusive_data)
+    }
+
+    /// Whether it must not run again. A broken server can also exit with 0, so the settings of its earlier version count, too.
+    pub fn is_job(&self) -> bool {
+        self.target.as_ref().is_some_and(|(version, settings)| {
+            let mut revisions = self
+                .desired
+                .current()
+                .into_iter()
+                .chain([&version.revision]);
+            let is_server = settings.restarts_always() || !settings.bindings().is_empty();
+            !is_server
+                && (self.is_awaited || revisions.any(|revision| self.desired.is_job(revision)))
+        })
+    }
+
+    /// Whether the service is as the rollback would make it.
+    fn is_at_target(&self) -> bool {
+        let Some((version, settings)) = &self.target else {
+            return !self.desired.exists() && self.containers.is_empty();
+        };
+        // Compose gives a sidecar a new revision with each new owner, and the rollout of the owner renews a running sidecar.
+        let follows_owner = settings.owner().is_some()
+            && version.revision.notes.changes == Some(Changes::default())
+            && self
+                .containers
+                .iter()
+                .all(|known| known.state().is_running());
+        let current = self.desired.releasable_version();
+        current.is_some_and(|current| current.revision.is_same(&version.revision) || follows_owner)
+            && !self
+                .containers
+                .iter()
+                .any(|known| self.desired.is_outdated(known))
+    }
+
+    /// Returns the action without regard to other services.
+    pub fn action(&self, request: &RollbackRequest) -> RollbackAction {
+        let exists = self.desired.current().is_some();
+        match self.version() {
+            _ if self.is_job() => RollbackAction::SkipJob,
+            version if request.image_only && (version.is_none() || !exists) => {
+                RollbackAction::SkipImageOnly
+            }
+            None if self.has_data() => RollbackAction::Keep,
+            // A migration must not be killed.
+            None if self.is_awaited && self.containers.iter().any(|known| known.is_running) => {
+                RollbackAction::SkipJob
+            }
+            None => RollbackAction::Remove,
+            Some(version)
+                if !request.confirm_data
+                    && (version.revision.has_exclusive_data() || self.has_exclusive_data()) =>
+            {
+                RollbackAction::NeedsConfirmation
+            }
+            Some(_) if exists => RollbackAction::Replace,
+            Some(_) => RollbackAction::Restore,
+        }
+    }
+
+    /// Whether its earlier version needs the name of a container of another service.
+    pub fn needs_name_of(&self, other: &Self) -> bool {
+        let name = self
+            .version()
+            .map(|version| replica_name(&version.name_pattern, 1));
+        other
+            .containers
+            .iter()
+            .any(|known| Some(&known.name) == name.as_ref())
+    }
+
+    /// Whether it takes over from a service that the release lacks, as after a rename.
+    pub fn succeeds(&self, other: &Self) -> bool {
+        let Some((_, settings)) = self.target.as_ref().filter(|_| other.target.is_none()) else {
+            return false;
+        };
+        let ports = RequestedPorts::parse(settings)
+            .map(|ports| ports.fixed())
+            .unwrap_or_default();
+        let mut data = data_of(&settings.mounts(), settings.labels());
+        data.retain(|data| data.kind != DataKind::Anonymous);
+        let runs_once =
+            |all_labels: Labels<'_>| policy::starts_first(all_labels) == Ok(Some(false));
+        // Two services that both run have shown that they can.
+        let cannot_overlap = |known: &ContainerSummary| {
+            self.desired.is_stopped()
+                && (known.all_data().iter().any(|used| data.contains(used))
+                    || (runs_once(known.labels()) && runs_once(settings.labels())))
+        };
+        self.needs_name_of(other)
+            || other.containers.iter().any(|known| {
+                !known.labels().all_ports().is_disjoint(&ports) || cannot_overlap(known)
+            })
+    }
+
+    fn dependencies(&self) -> BTreeSet<ServiceId> {
+        let earlier = self.target.as_ref().map(|(_, settings)| settings.labels());
+        let all_labels = earlier.or(self.containers.first().map(AnyContainer::labels));
+        BTreeSet::from_iter(all_labels.into_iter().flat_map(|own| {
+            own.dependencies()
+                .map(move |item| dependency_id(own, item.service))
+        }))
+    }
+}
+
+/// Returns a step for each service that differs from its target. Dependencies are deployed first, and removed last.
+pub fn plan<'a>(candidates: &'a [Candidate], request: &RollbackRequest) -> Vec<Step<'a>> {
+    let steps_of = |has_target: bool| {
+        let selected = candidates
+            .iter()
+            .filter(|own| own.target.is_some() == has_target);
+        let differing = in_start_order(selected.collect())
+            .into_iter()
+            .filter(|own| !own.is_at_target());
+        Vec::from_iter(differing.map(|candidate| Step {
+            candidate,
+            action: candidate.action(request),
+        }))
+    };
+    let (mut deploys, mut removals) = (steps_of(true), steps_of(false));
+    for deploy in deploys
+        .iter_mut()
+        .filter(|step| step.action.is_change() && !request.confirm_data)
+    {
+        let mut with_data = removals
+            .iter()
+            .filter(|step| step.candidate.has_exclusive_data());
+        if with_data.any(|step| deploy.candidate.succeeds(step.candidate)) {
+            deploy.action = RollbackAction::NeedsConfirmation;
+        }
+    }
+    let unconfirmed = deploys
+        .iter()
+        .filter(|step| step.action == RollbackAction::NeedsConfirmation);
+    for Step { candidate, action } in removals.iter_mut().filter(|_| !request.image_only) {
+        let mut successors = deploys.iter().filter(|step| step.action.is_change());
+        let successor = successors.find(|step| step.candidate.succeeds(candidate));
+        // A service that stays might need this one, and this one might stand in for a service that is not restored.
+        let is_needed = |step: &Step<'_>| {
+            let present = step.candidate.containers.iter().map(AnyContainer::labels);
+            let mut dependencies = present.flat_map(|own| {
+                own.dependencies()
+                    .map(move |item| dependency_id(own, item.service))
+            });
+            step.candidate.desired.is_stopped()
+                || step.candidate.succeeds(candidate)
+                || dependencies.any(|service| service == candidate.desired.service())
+        };
+        let has_anonymous_volume = candidate
+            .containers
+            .iter()
+            .any(|known| known.data_of_kind(DataKind::Anonymous).next().is_some());
+        *action = match (*action, successor) {
+            // Named volumes and paths outlast the container.
+            (RollbackAction::Keep, Some(step))
+                if step.candidate.needs_name_of(candidate) && !has_anonymous_volume =>
+            {
+                RollbackAction::Remove
+            }
+            (RollbackAction::Keep, Some(_)) => RollbackAction::Stop,
+            (RollbackAction::Remove, None) if unconfirmed.clone().any(is_needed) => {
+                RollbackAction::NeedsConfirmation
+            }
+            (action, _) => action,
+        };
+    }
+    deploys.extend(removals.into_iter().rev());
+    deploys
+}
+
+/// Sorts services so that each follows its dependencies. Services of different deploys can form a cycle, which is cut by name.
+fn in_start_order(mut waiting: Vec<&Candidate>) -> Vec<&Candidate> {
+    let mut sorted = Vec::new();
+    while !waiting.is_empty() {
+        let services = BTreeSet::from_iter(waiting.iter().map(|own| own.desired.service()));
+        let next = waiting
+            .iter()
+            .position(|own| own.dependencies().is_disjoint(&services));
+        sorted.push(waiting.remove(next.unwrap_or_default()));
+    }
+    sorted
+}

@@ -202,14 +202,18 @@ pub fn plan<'a>(candidates: &'a [Candidate], request: &RollbackRequest) -> Vec<S
     for Step { candidate, action } in removals.iter_mut().filter(|_| !request.image_only) {
         let mut successors = deploys.iter().filter(|step| step.action.is_change());
         let successor = successors.find(|step| step.candidate.succeeds(candidate));
-        // A service that stays might need this one, and this one might stand in for a service that is not restored.
+        let has_route = candidate
+            .containers
+            .iter()
+            .any(|known| known.routing_version().is_some());
+        // An unconfirmed service might depend on this one, or its clients might be using this one.
         let is_needed = |step: &Step<'_>| {
             let present = step.candidate.containers.iter().map(AnyContainer::labels);
             let mut dependencies = present.flat_map(|own| {
                 own.dependencies()
                     .map(move |item| dependency_id(own, item.service))
             });
-            step.candidate.desired.is_stopped()
+            (step.candidate.desired.is_stopped() && has_route)
                 || step.candidate.succeeds(candidate)
                 || dependencies.any(|service| service == candidate.desired.service())
         };

@@ -4,6 +4,7 @@
 
 mod commands;
 mod reference;
+mod releases;
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;

@@ -190,3 +190,52 @@ impl Model {
         );
     }
 }
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Stateless,
+    /// It must run in the namespaces of the service with this name.
+    Sidecar(&'static str),
+    Data,
+    Job,
+}
+
+/// The role and the version of each service. A renamed service is another one.
+pub(super) type Services = BTreeMap<&'static str, (Role, usize)>;
+
+/// A project with its releases. The product logs the changes of each service, and this model copies the whole project.
+#[derive(Debug, Default)]
+pub(super) struct Project {
+    pub(super) services: Services,
+    /// Each has its number. The latest one is first.
+    pub(super) releases: Vec<(u64, Services)>,
+    pub(super) is_rolled_back: bool,
+}
+
+impl Project {
+    /// Applies a successful `up --remove-orphans`.
+    pub(super) fn up(&mut self, file: Services) {
+        self.change(file, false);
+    }
+
+    /// Applies a rollback to the release with this index.
+    pub(super) fn roll_back(&mut self, index: usize, confirms_data: bool) {
+        let (release, mut next) = (&self.releases[index].1, self.services.clone());
+        next.retain(|name, (role, _)| *role == Role::Data || release.contains_key(name));
+        for (name, &(role, version)) in release {
+            if role != Role::Job && (role != Role::Data || confirms_data) {
+                next.insert(name, (role, version));
+            }
+        }
+        self.change(next, true);
+    }
+
+    fn change(&mut self, next: Services, is_rollback: bool) {
+        if next != self.services {
+            let number = self.releases.first().map_or(1, |(number, _)| number + 1);
+            self.releases.insert(0, (number, next.clone()));
+            self.releases.truncate(KEPT_VERSIONS);
+            (self.services, self.is_rolled_back) = (next, is_rollback);
+        }
+    }
+}

@@ -40,6 +40,7 @@ mod project;
 mod proxies;
 mod prunes;
 mod relays;
+mod releases;
 mod relocation;
 mod rollbacks;
 mod shared_networks;

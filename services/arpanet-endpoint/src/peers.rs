@@ -9,6 +9,7 @@ use crate::api::images::push;
 use crate::api::{DockerApi, PauseUndo};
 use crate::deployments::rollback::{self, RollBack};
 use crate::error::{Error, Result};
+use crate::files::bundle::{FileBundle, GetBundle, InstallBundle};
 use crate::files::copies::{self, CopyFiles};
 use crate::files::originals::{self, ReadFiles};
 use crate::files::paths::{self, HasPath};
@@ -101,6 +102,8 @@ pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Respo
         HasPath(HasPath { path }) => paths::is_present(site, &path).await,
         ReadFiles(ReadFiles { wanted }) => originals::read(&services.copies, wanted).await?,
         CopyFiles(copy) => copies::update_on_request(&services.copies, copy).await?,
+        GetBundle(GetBundle { container }) => FileBundle::of_container(site, &container).await?,
+        InstallBundle(InstallBundle { key, mut bundle }) => bundle.install(&services.copies, &key).await.map(drop)?,
         StoreUpload(StoreUpload { container, upload }) => uploads::add(site, &container, upload).await?,
         ExportVolume(ExportVolume { name }) => backup::send_archive(site, name).await?,
         ImportVolume(import) => site.complete(backup::receive_archive(own_inventories, import)).await?,

@@ -153,6 +153,7 @@ async fn run(
         call: site.open_call(Caller::new(local, CallerKind::Api)),
         events: Some(events),
         neighbours: Neighbours::default(),
+        last_copies: None,
         services,
         template,
         revision,

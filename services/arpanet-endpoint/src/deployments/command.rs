@@ -155,7 +155,7 @@ impl Command {
         let network = provisions::hold_network(&services.site, &creation.settings).await?;
         let create_and_run = async {
             let created =
-                Arc::new(provisions::create(&services, &valid.uploads(), creation).await?);
+                Arc::new(provisions::create(&services, &valid.uploads(), creation, None).await?);
             let _ = created.engine.announce(&[created.container.id()]).await;
             drop(network);
             let result = run(Arc::clone(&created)).await;

@@ -11,6 +11,7 @@ use arpanet_core::deployment::{
 };
 use arpanet_core::{Error, ErrorKind, Result};
 
+use super::creator::Creator;
 use super::rollback::{self, Target};
 use super::successors::Neighbours;
 use super::{Events, creator, history, removal, run_state, spawn_operation, target};
@@ -137,15 +138,17 @@ struct Execution<'a> {
 impl Execution<'_> {
     /// Fails if a step lacks its image or its files, and returns the warnings of the plan.
     async fn check(&self) -> Result<Vec<String>> {
-        let warnings = Vec::new();
+        let (services, mut warnings) = (&*self.services, Vec::new());
         for Step { candidate, .. } in &self.steps {
-            if let Some(version) = candidate.version() {
-                images::find(&self.services, &version.revision).await?;
-                creator::find(
-                    &self.services,
-                    &candidate.desired.service(),
-                    &version.revision,
-                )?;
+            let (Some(version), service) = (candidate.version(), candidate.desired.service())
+            else {
+                continue;
+            };
+            images::find(services, &version.revision).await?;
+            if let Creator::StandIn(bundle) =
+                creator::find(services, &service, &version.revision).await?
+            {
+                warnings.push(creator::warn_about_copies(services, &service, &bundle));
             }
         }
         Ok(warnings)

@@ -15,6 +15,7 @@ use crate::decisions::ownership::is_foreign;
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Settings, labels};
 use crate::error::Fault;
+use crate::files::FileBundle;
 use crate::files::uploads::{self, Upload};
 
 use crate::model::{AnyContainer, ContainerSummary, ServiceId};
@@ -216,8 +217,9 @@ pub(super) async fn create(
     services: &Services,
     files: &[Upload],
     request: ContainerRequest,
+    last_copies: Option<&FileBundle>,
 ) -> Result<Created> {
-    let created = Box::pin(creation::create(services, request)).await?;
+    let created = Box::pin(creation::create(services, request, last_copies)).await?;
     let (engine, id) = (&created.engine, created.container.id());
     for upload in files {
         let Err(error) = uploads::send(engine, id, upload).await else {

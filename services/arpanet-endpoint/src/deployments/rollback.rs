@@ -7,10 +7,12 @@ use arpanet_core::{Error, ErrorKind, Result};
 
 use serde::{Deserialize, Serialize};
 
+use super::creator::Creator;
 use super::rollout::{Rollout, Scope, empty_result};
 use super::spec::ValidSpec;
 use super::successors::Neighbours;
 use super::{Events, apply, creator, history, require, spawn_operation, state, target};
+use crate::files::FileBundle;
 use crate::model::{
     AnyContainer, Caller, CallerKind, Capability, DesiredState, NUMBER_MARK, ReleaseKind,
     ServiceId, ServiceVersion, StoredRevision,
@@ -68,14 +70,26 @@ pub(super) async fn begin(
         ));
         return Ok(Operation::ended(Ok(applied)));
     };
-    if let Some(engine) = creator::find(&services, &service, &version.revision)? {
-        let call = RollBack::with(service.to_string(), &target);
-        return Ok(spawn_operation(&site, |_| async move {
-            engine.ask(call).await?.map_err(from_failure)
-        }));
-    }
+    let last_copies = match creator::find(&services, &service, &version.revision).await? {
+        Creator::Local => None,
+        Creator::StandIn(bundle) => Some(bundle),
+        Creator::Remote(engine) => {
+            let call = RollBack::with(service.to_string(), &target);
+            return Ok(spawn_operation(&site, |_| async move {
+                engine.ask(call).await?.map_err(from_failure)
+            }));
+        }
+    };
     Ok(spawn_operation(&site, |events| {
-        run(services, service, target, version, turn, events)
+        run(
+            services,
+            service,
+            target,
+            version,
+            last_copies,
+            turn,
+            events,
+        )
     }))
 }
 
@@ -148,6 +162,7 @@ async fn run(
     service: ServiceId,
     target: Target,
     version: ServiceVersion,
+    last_copies: Option<FileBundle>,
     turn: Lease,
     events: Events<ApplyEvent, Applied>,
 ) -> Result<Applied> {
@@ -174,7 +189,7 @@ async fn run(
         services.inventories.replicas_of(&nodes, &service),
     );
     let mut rollout = Rollout::of_stored(services, &desired, revision, scope, Some(events)).await?;
-    rollout.name_pattern = name_pattern;
+    (rollout.name_pattern, rollout.last_copies) = (name_pattern, last_copies);
     let mut applied = match target {
         Target::Earlier(request) if request.dry_run => rollout.preview().await?,
         Target::Earlier(_) => {
@@ -204,6 +219,10 @@ async fn run(
             rollout.run(&turn).await?
         }
     };
+    if let Some(bundle) = rollout.last_copies.filter(|_| !applied.changes.is_empty()) {
+        let warning = creator::warn_about_copies(&rollout.services, &service, &bundle);
+        applied.warnings.push(warning);
+    }
     if rollout.template.has_hook && !applied.changes.is_empty() {
         applied.warnings.push(format!(
             "the new containers of {service} lack the effects of its post_start hook"
@@ -323,6 +342,7 @@ impl Rollout {
             scope,
             call,
             neighbours: Neighbours::default(),
+            last_copies: None,
             events,
         })
     }

@@ -21,6 +21,7 @@ use crate::decisions::creation::Plan;
 use crate::decisions::replicas::{Differences, Goal};
 use crate::decisions::steps::{Action, Situation};
 use crate::docker::labels;
+use crate::files::FileBundle;
 use crate::images::ClusterImage;
 use crate::inventory::Inventories;
 use crate::model::{
@@ -70,6 +71,8 @@ pub(super) struct Rollout {
     pub(super) scope: Scope,
     pub(super) call: OpenCall,
     pub(super) neighbours: Neighbours,
+    /// The files of an unreachable host, for which this node [stands in](super::creator).
+    pub(super) last_copies: Option<FileBundle>,
     pub(super) events: Option<Events<ApplyEvent, Applied>>,
 }
 
@@ -109,7 +112,8 @@ impl Rollout {
             if let Some(name) = &new_network {
                 replica.request.settings.set_label(label::NET, name);
             }
-            let plan = creation::preview(services, replica.request, &mut earlier).await?;
+            let copies = self.last_copies.as_ref();
+            let plan = creation::preview(services, replica.request, copies, &mut earlier).await?;
             ports::check_planned(&services.site, &plan).await?;
             record_creation(&mut applied, &plan, &differences);
         }

@@ -210,7 +210,8 @@ impl Rollout {
 
     async fn create(&self, NewReplica { request, sidecars }: NewReplica) -> Result<Created> {
         let (keys, nodes) = (request.sidecars.clone(), self.services.site.nodes());
-        let created = provisions::create(&self.services, &self.template.uploads, request).await?;
+        let (uploads, copies) = (&self.template.uploads, self.last_copies.as_ref());
+        let created = provisions::create(&self.services, uploads, request, copies).await?;
         // A sidecar keeps its settings, as in a move.
         let order = if created.plan.order().stops_first() {
             Order::MoveStopFirst

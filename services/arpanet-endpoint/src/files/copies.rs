@@ -143,9 +143,7 @@ pub(crate) async fn refresh_on(
 /// Handles [`CopyFiles`].
 pub(crate) async fn update_on_request(copies: &Copies, request: CopyFiles) -> Result<()> {
     let files = &request.files;
-    if !files.has_valid_id() {
-        return Err(Error::invalid("the id of the copies is invalid"));
-    }
+    files.check_id()?;
     match request.pending {
         true => copies.expect(&files.id),
         false => drop(copies.pending.lock().remove(&files.id)),

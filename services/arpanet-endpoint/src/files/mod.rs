@@ -3,7 +3,7 @@
 //! The entry node decides which read-only mounts can be copied ([`survey`]). The container's node
 //! requests these files from the entry node, and keeps its [`copies`] current.
 
-mod bundle;
+pub(crate) mod bundle;
 mod compose_file;
 pub(crate) mod copies;
 #[cfg(any(test, fuzzing))]

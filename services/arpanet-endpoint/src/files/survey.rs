@@ -16,8 +16,6 @@ use crate::transport::Site;
 /// The time limit for reading a project's files, because a file server that does not respond must
 /// not block requests.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The directory in which Compose mounts secrets.
-const SECRETS: &str = "/run/secrets";
 
 /// Examines the files that a new container mounts. `paths` are the container's bind mounts.
 pub(crate) async fn examine(
@@ -123,7 +121,7 @@ impl Project {
             // because the engine then creates the directory.
             let is_created = |other: &PathBuf| other.starts_with(path) || path.starts_with(other);
             if !files.mounts.contains_key(&mount.source) || outline.written.iter().any(is_created) {
-                match readiness(path, Path::new(&mount.target).starts_with(SECRETS)) {
+                match readiness(path, mount.is_secret()) {
                     Some(found) => files.mounts.insert(mount.source.clone(), found),
                     None => files.mounts.remove(&mount.source),
                 };

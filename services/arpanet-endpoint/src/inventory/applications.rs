@@ -320,6 +320,11 @@ fn summarize(snapshot: &Snapshot) -> Applications {
             .filter(|labels| !Workload::of(*labels).is_derived())
             .peekable();
         service.is_applied = originals.peek().is_some() && originals.all(Labels::is_applied);
+        let serving = entries.iter().filter(|entry| entry.container.is_serving());
+        let sources = BTreeSet::from_iter(serving.filter_map(|own| own.container.file_source()));
+        if sources.len() > 1 && service.deploy.is_none() {
+            service.file_sources = sources;
+        }
         if let Some(state) = desired.get(&service.name) {
             service.history = state
                 .history()

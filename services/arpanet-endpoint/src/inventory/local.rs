@@ -243,6 +243,7 @@ impl LocalInventory {
             let is_crash_loop = inventories.crashes.lock().is_looping(id);
             self.looping.extend(is_crash_loop.then(|| id.to_owned()));
             let observation = Observation {
+                node: inventories.site.local.node,
                 has_exited,
                 is_crash_loop,
                 listed,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use arpanet_core::application::{Cause, ServingState};
 use arpanet_core::health::ContainerHealth;
-use arpanet_core::label;
+use arpanet_core::{NodeAddr, label};
 use serde_json::Value;
 use time::OffsetDateTime;
 
@@ -13,7 +13,7 @@ use crate::docker::{Container, Labels, is_user_network, labels};
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, Data, Defect, Details, Generation, Order, Place,
 };
-use crate::model::{NetworkNames, OriginalRequest, networks_of_labels};
+use crate::model::{CopiedFiles, NetworkNames, OriginalRequest, networks_of_labels};
 
 /// The limits of a summary, so that it fits into a record.
 const MAX_LABEL_BYTES: usize = 600;
@@ -31,6 +31,7 @@ const VOLUME_LABELS: [&str; 2] = [labels::VOLUME, labels::TRANSFER];
 /// What the publisher knows about a container.
 #[derive(Debug)]
 pub(super) struct Observation<'a> {
+    pub(super) node: NodeAddr,
     pub(super) listed: &'a Container,
     /// `None` unless it [needs one](needs_inspection).
     pub(super) inspected: Option<&'a Container>,
@@ -110,6 +111,7 @@ impl Observation<'_> {
                 has_exited: self.has_exited,
                 networks: networks.filter(|_| first.is_some()).collect(),
                 aliases: self.aliases.clone(),
+                file_source: CopiedFiles::source_of(listed, self.node),
                 data,
                 rank: created.saturating_mul(1000),
                 protection: self.previous.and_then(|old| old.protection().cloned()),

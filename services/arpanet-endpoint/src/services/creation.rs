@@ -14,7 +14,7 @@ use crate::decisions::placed::Creation;
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Container, ContainerKeyBuf, labels};
 use crate::error::{Error, Fault, Result};
-use crate::files::copies;
+use crate::files::{FileBundle, copies};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Found, Place, Removal, ServiceId};
 use crate::networks;
@@ -34,7 +34,12 @@ pub(crate) struct Created {
     pub(crate) plan: Plan,
 }
 
-pub(crate) async fn create(services: &Services, request: ContainerRequest) -> Result<Created> {
+/// With `last_copies`, the container gets these instead of the files of this host.
+pub(crate) async fn create(
+    services: &Services,
+    request: ContainerRequest,
+    last_copies: Option<&FileBundle>,
+) -> Result<Created> {
     let request = &Arc::new(request);
     let (site, inventories) = (&*services.site, &*services.inventories);
     for name in &request.dependencies.networks {
@@ -52,7 +57,7 @@ pub(crate) async fn create(services: &Services, request: ContainerRequest) -> Re
         remove_abandoned(inventories, request).await?;
         let image = recalled.take();
         let is_recalled = image.is_some();
-        let survey = survey::take(services, request, image).await?;
+        let survey = survey::take(services, request, image, last_copies).await?;
         let predecessor = survey.facts.predecessor.as_ref();
         let restarting = || predecessor.filter(|old| can_be_restarting(site, old, since));
         let is_absent =
@@ -74,9 +79,10 @@ pub(crate) async fn create(services: &Services, request: ContainerRequest) -> Re
 pub(crate) async fn preview(
     services: &Services,
     request: ContainerRequest,
+    last_copies: Option<&FileBundle>,
     earlier: &mut Vec<Creation>,
 ) -> Result<Plan> {
-    let survey = survey::take(services, &Arc::new(request), None).await?;
+    let survey = survey::take(services, &Arc::new(request), None, last_copies).await?;
     survey.plan(earlier, &labels::new_key())
 }
 
@@ -162,8 +168,10 @@ async fn apply(
     for image in [&survey.image].into_iter().chain(mounted_images) {
         services.images.provide(image, target).await?;
     }
-    if let Some(files) = &plan.files {
-        copies::provide(&services.copies, target, files).await?;
+    match (&plan.files, &survey.last_copies) {
+        (Some(files), Some(bundle)) => bundle.provide(target, files).await?,
+        (Some(files), None) => copies::provide(&services.copies, target, files).await?,
+        (None, _) => {}
     }
     // The copies can take minutes. Without the locks, another client could have taken the name or placed a volume meanwhile.
     lease.check()?;

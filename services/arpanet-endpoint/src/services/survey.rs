@@ -14,7 +14,7 @@ use crate::decisions::request::ContainerRequest;
 use crate::decisions::survey::{ResolvedTie, Survey};
 use crate::docker::{Container, ContainerKey, ContainerKeyBuf, Status};
 use crate::error::{Fault, Optional, Result};
-use crate::files::{self, paths};
+use crate::files::{self, FileBundle, paths};
 use crate::images::{ClusterImage, missing_image, require, resolve};
 use crate::inventory::{Found, Inventories};
 use crate::model::{AnyContainer, Dependencies, aliases_of};
@@ -30,6 +30,7 @@ pub(super) struct LiveSurvey {
     pub(super) image: ClusterImage,
     pub(super) mounted_images: BTreeMap<String, ClusterImage>,
     pub(super) volumes: Vec<VolumeLocation>,
+    pub(super) last_copies: Option<FileBundle>,
 }
 
 impl LiveSurvey {
@@ -47,7 +48,7 @@ impl LiveSurvey {
     }
 }
 
-/// `image` is the result of an earlier lookup of its image.
+/// `image` is the result of an earlier lookup of its image. The `last_copies` replace the files of this host.
 ///
 /// # Errors
 /// If the name is in use, an image is missing, or something that the container uses is on an unreachable node.
@@ -55,6 +56,7 @@ pub(super) async fn take(
     services: &Services,
     request: &Arc<ContainerRequest>,
     image: Option<ClusterImage>,
+    last_copies: Option<&FileBundle>,
 ) -> Result<LiveSurvey> {
     let (site, inventories) = (&*services.site, &*services.inventories);
     let (started, nodes, mounts) = (Instant::now(), site.nodes(), request.paths());
@@ -70,7 +72,7 @@ pub(super) async fn take(
     };
     let infallible =
         async { tokio::join!(join_all(paths), find_predecessor, site.cluster.nodes()) };
-    let (image, (), placed_containers, volumes, ties, (paths, predecessor, statuses)) = tokio::try_join!(
+    let (image, (), placed_containers, volumes, ties, (mut paths, predecessor, statuses)) = tokio::try_join!(
         find_image,
         inventories.check_name_is_free(&request.name),
         find_placed(inventories, request),
@@ -88,6 +90,15 @@ pub(super) async fn take(
     let former_addresses = predecessor
         .as_ref()
         .map(|old| addresses::of_predecessor(site, old.container()));
+    let files = match last_copies {
+        Some(copies) => {
+            for location in &mut paths {
+                location.is_on_entry_node |= copies.has(location.path.as_ref());
+            }
+            copies.describe(&mounts)
+        }
+        None => files::survey::examine(site, request.labels(), mounts, has_new_volume).await,
+    };
     let facts = Survey {
         request: Arc::clone(request),
         entry: site.local.node,
@@ -96,7 +107,8 @@ pub(super) async fn take(
         nodes: nodes.snapshot(),
         unreachable: image.unreachable.clone(),
         statuses: statuses?,
-        files: files::survey::examine(site, request.labels(), mounts, has_new_volume).await,
+        files,
+        file_source: last_copies.map_or(site.local.node, |copies| copies.source),
         applications: site.cluster.applications(),
         removals: inventories.removals(),
         placed_containers,
@@ -118,6 +130,7 @@ pub(super) async fn take(
         image,
         mounted_images,
         volumes,
+        last_copies: last_copies.cloned(),
     })
 }
 

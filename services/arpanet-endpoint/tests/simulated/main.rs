@@ -27,6 +27,7 @@ mod image_volumes;
 mod intents;
 mod interruptions;
 mod label_changes;
+mod last_copies;
 mod lists;
 mod monitors;
 mod moves;

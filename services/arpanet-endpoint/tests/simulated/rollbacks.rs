@@ -312,11 +312,9 @@ async fn a_global_service_returns_on_all_nodes_and_mounted_files_come_from_their
         "{all:#?}"
     );
     cluster.power_off(0).await;
-    let error = cluster
-        .roll_back(2, "shop/proxy", PREVIOUS)
-        .await
-        .unwrap_err();
-    assert!(error.to_string().contains("mounts files of"), "{error}");
+    let applied = cluster.roll_back(2, "shop/proxy", PREVIOUS).await.unwrap();
+    let warnings = applied.warnings.join("\n");
+    assert!(warnings.contains("the last copies"), "{warnings}");
 }
 
 #[tokio::test(start_paused = true)]

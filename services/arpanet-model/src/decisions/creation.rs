@@ -104,9 +104,9 @@ pub fn plan(
     let node_name = survey.nodes.name(node);
     let starts_first = generation.is_some_and(|own| !own.order.stops_first());
     let ports = publication.plan(node, key, starts_first)?;
-    let files = (node != survey.entry && !ties.copies.is_empty()).then(|| CopiedFiles {
+    let files = (node != survey.file_source && !ties.copies.is_empty()).then(|| CopiedFiles {
         id: key.to_owned(),
-        source: survey.entry,
+        source: survey.file_source,
         originals: ties.copies.clone(),
     });
     let rewrite = Rewrite {

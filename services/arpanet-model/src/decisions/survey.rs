@@ -83,6 +83,8 @@ pub struct Survey {
     pub volumes: Vec<VolumeLocation>,
     pub paths: Vec<PathLocation>,
     pub files: ProjectFiles,
+    /// The node with the originals of these files. That is the entry node, unless it stands in for an unreachable one.
+    pub file_source: NodeAddr,
     /// The container's networks that all engines have.
     pub cluster_networks: Vec<Network>,
     pub ties: Vec<ResolvedTie>,

@@ -82,6 +82,11 @@ impl Mount {
         self.is_bind() && !is_on_every_host(&self.source)
     }
 
+    /// Whether its target is in the directory in which Compose mounts secrets.
+    pub fn is_secret(&self) -> bool {
+        std::path::Path::new(&self.target).starts_with("/run/secrets")
+    }
+
     pub fn is_anonymous(&self) -> bool {
         self.source.is_empty() || is_anonymous(&self.source)
     }

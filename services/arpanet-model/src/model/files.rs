@@ -7,8 +7,9 @@ use arpanet_core::NodeAddr;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::UsedPath;
-use crate::docker::{Container, ContainerKeyBuf, labels};
+use super::{AnyContainer, UsedPath};
+use crate::docker::{Container, ContainerKeyBuf, Mount, labels};
+use crate::error::{Error, Result};
 
 /// A path of a host, which must not lead out of a directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -42,7 +43,23 @@ impl CopiedFiles {
         let first = files.path(directory, 0);
         let mut mounts = container.mounts().into_iter();
         let is_mounted = mounts.any(|mount| Path::new(&mount.source) == first);
-        (files.has_valid_id() && is_mounted).then_some(files)
+        (files.check_id().is_ok() && is_mounted).then_some(files)
+    }
+
+    /// Returns the host whose project files a container of this `node` mounts, as copies or as originals.
+    pub fn source_of(container: &Container, node: NodeAddr) -> Option<NodeAddr> {
+        let all_labels = container.labels();
+        if let Some(files) = all_labels.decode::<Self>(labels::FILES) {
+            return Some(files.source);
+        }
+        let directory = Path::new(all_labels.get(labels::WORKING_DIR));
+        let is_original = |mount: &Mount| {
+            let is_in_project =
+                Path::new(&mount.source).starts_with(directory) || mount.is_secret();
+            mount.is_host_path() && !mount.is_writable && is_in_project
+        };
+        let can_have_files = directory.is_absolute() && !container.workload().serves_own_host();
+        (can_have_files && container.mounts().iter().any(is_original)).then_some(node)
     }
 
     /// Returns the path of the copy that stands for a mount's source, given the sources of all originals.
@@ -55,8 +72,13 @@ impl CopiedFiles {
         json!(self).to_string()
     }
 
-    pub fn has_valid_id(&self) -> bool {
-        !self.id.0.is_empty() && self.id.0.bytes().all(|byte| byte.is_ascii_hexdigit())
+    /// # Errors
+    /// Unless the id is safe as the name of a directory.
+    pub fn check_id(&self) -> Result<()> {
+        match !self.id.0.is_empty() && self.id.0.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            true => Ok(()),
+            false => Err(Error::invalid("the id of the copies is invalid")),
+        }
     }
 }
 

@@ -61,6 +61,9 @@ pub struct Details {
     /// See [`aliases_of`](super::aliases_of). Empty until it has been inspected, and from a node of version 0.1.5.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub aliases: NetworkNames,
+    /// The host from whose project directory it mounts files, as originals or as copies. `None` from a node of version 0.1.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_source: Option<NodeAddr>,
     /// Among duplicates, the container with the lowest rank is established.
     #[serde(rename = "since")]
     pub rank: i64,
@@ -138,6 +141,11 @@ impl ContainerSummary {
     /// Whether the container [has exited](Details::has_exited). Also true if its node is too old to publish that.
     pub fn can_have_exited(&self) -> bool {
         (self.details.as_ref()).is_none_or(|details| details.has_exited)
+    }
+
+    /// See [`Details::file_source`].
+    pub fn file_source(&self) -> Option<NodeAddr> {
+        self.details.as_ref()?.file_source
     }
 
     pub fn protection(&self) -> Option<&Protection> {

@@ -68,7 +68,7 @@ async fn create_in_turn(
     if let Some(step) = &step {
         step.add_orphans(&mut request).await?;
     }
-    let mut created = creation::create(&api.services, request).await?;
+    let mut created = creation::create(&api.services, request, None).await?;
     let listeners = match predecessor.as_deref() {
         Some(id) if Generation::of(created.plan.settings.labels()).is_none() => {
             listeners_of(site, id).await

@@ -1,5 +1,7 @@
 //! The request and the files from which each replica of a revision is created.
 
+use std::path::Path;
+
 use arpanet_core::deployment::{Changes, ServiceSpec};
 use arpanet_core::label;
 use serde::{Deserialize, Serialize};
@@ -10,13 +12,18 @@ use crate::docker::{
     ApiVersion, Container, ContainerName, ContainerNameBuf, Json, Mount, Settings, labels,
 };
 use crate::error::Result;
+use crate::files::FileBundle;
 use crate::files::uploads::{self, Upload};
 use crate::model::{
-    AnyContainer, Dependencies, DesiredState, OriginalRequest, Pull, StoredRevision, means,
+    AnyContainer, Dependencies, DesiredState, OriginalRequest, Pull, StoredRevision, Workload,
+    means,
 };
 use crate::services::{builder, recipe};
 use crate::transport::Site;
 use crate::transport::store::{self, Stored};
+
+/// Limits the mounted files in a template, which must fit into one request.
+const MAX_FILE_BYTES: usize = 16 << 20;
 
 /// A replica as its client has requested it, before any placement. It has secrets, so it never enters a record.
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,6 +41,9 @@ pub(crate) struct Template {
     /// The field of the spec with this name. It is stored apart, because version 0.1.5 rejects a spec with that field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) registries: Vec<String>,
+    /// The files that the replica has mounted, for a rollback while their host is unreachable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) files: Option<FileBundle>,
 }
 
 impl Template {
@@ -69,7 +79,9 @@ impl Template {
             let other = nodes.containers().find(|known| means(reference, *known))?;
             Some(other.replica().to_string())
         });
+        let files = FileBundle::of_container(site, inspected.id()).await.ok();
         Ok(Self {
+            files: files.filter(|files| (1..=MAX_FILE_BYTES).contains(&files.size())),
             settings,
             version: request.and_then(|request| request.version),
             uploads: uploads::of_container(site, inspected).await?,
@@ -145,11 +157,34 @@ impl Template {
         variant
     }
 
-    /// Whether it means files or programs of its client's host. A writable path is found without that host.
-    pub(crate) fn needs_entry_node(&self) -> bool {
+    /// Returns the paths that it reads on its client's host. A writable path is found without that host.
+    fn read_paths(&self) -> impl Iterator<Item = String> {
         let is_read = |mount: &Mount| mount.is_host_path() && !mount.is_writable;
+        let mounts = self.settings.mounts().into_iter();
+        mounts.filter(is_read).map(|mount| mount.source)
+    }
+
+    fn entry_feature(&self) -> Option<String> {
         let dependencies = Dependencies::of(&self.settings);
-        self.settings.mounts().iter().any(is_read)
-            || dependencies.feature_with(Pull::NeedsEntry).is_some()
+        Some(dependencies.feature_with(Pull::NeedsEntry)?.to_string())
+    }
+
+    /// Whether it means files or programs of its client's host.
+    pub(crate) fn needs_entry_node(&self) -> bool {
+        self.read_paths().next().is_some() || self.entry_feature().is_some()
+    }
+
+    /// Describes the first thing that it needs of its client's host, apart from these copies.
+    pub(crate) fn need_beyond(&self, copies: &FileBundle) -> Option<String> {
+        let directory = self.settings.labels().get(labels::WORKING_DIR);
+        let serves_own_host = Workload::of(self.settings.labels()).serves_own_host();
+        // Such a container gets the paths outside of its project from its own host.
+        let is_needed = |path: &Path| !serves_own_host || path.starts_with(directory);
+        let missing = self
+            .read_paths()
+            .find(|path| is_needed(path.as_ref()) && !copies.has(path.as_ref()));
+        missing
+            .map(|path| format!("the path {path}"))
+            .or_else(|| self.entry_feature())
     }
 }

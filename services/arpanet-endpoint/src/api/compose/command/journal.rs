@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::orphans::HeldReplica;
 use crate::api::compose::Client;
 use crate::api::compose::runs::Runs;
+use crate::decisions::overlap::requested_order;
 use crate::docker::{
     Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf, ContainerName,
     ContainerNameBuf, Labels, Settings, Status, labels,
@@ -69,26 +70,19 @@ impl Part {
     }
 
     pub(super) fn of(nodes: &Nodes, node: NodeAddr, inspected: &Container) -> Self {
-        Self::new(
-            nodes,
-            node,
-            inspected.id(),
-            inspected.replica(),
-            inspected.settings(),
-        )
+        let settings = inspected.settings();
+        Self::new(nodes, node, inspected.id(), inspected.replica(), settings)
     }
 
     /// Describes a container by its labels alone.
     pub(super) fn of_summary(nodes: &Nodes, node: NodeAddr, known: &ContainerSummary) -> Self {
-        Self::new(
-            nodes,
-            node,
-            &known.id,
-            known.replica(),
-            Settings {
-                json: json!({"Labels": known.labels}),
-            },
-        )
+        let json = json!({"Labels": known.labels});
+        Self::new(nodes, node, &known.id, known.replica(), Settings { json })
+    }
+
+    /// Returns its last known state.
+    pub(super) fn summary<'a>(&self, nodes: &'a Nodes) -> Option<&'a ContainerSummary> {
+        nodes.container(&self.id).map(|(_, known)| known)
     }
 
     pub(super) fn labels(&self) -> Labels<'_> {
@@ -103,16 +97,12 @@ impl Part {
         self.labels().get(labels::SERVICE)
     }
 
-    pub(super) fn is_sidecar_of(&self, other: &Self) -> bool {
-        self.owner
-            .as_ref()
-            .is_some_and(|owner| owner.id == other.id)
+    pub(super) fn has_owner(&self, is_meant: impl Fn(&Owner) -> bool) -> bool {
+        self.owner.as_ref().is_some_and(is_meant)
     }
 
-    /// Whether Compose stops it when it replaces the other container.
-    pub(super) fn restarts_with(&self, other: &Self) -> bool {
-        let mut dependencies = self.labels().dependencies();
-        dependencies.any(|dependency| dependency.restarts && dependency.service == other.service())
+    pub(super) fn is_sidecar_of(&self, other: &Self) -> bool {
+        self.has_owner(|owner| owner.id == other.id)
     }
 
     pub(super) fn depends_on(&self, services: &BTreeSet<String>) -> bool {
@@ -120,6 +110,12 @@ impl Part {
             .dependencies()
             .any(|other| services.contains(other.service))
     }
+}
+
+/// Whether Compose stops a `dependent` container when it replaces the `other` one.
+pub(super) fn restarts_with(dependent: Labels<'_>, other: Labels<'_>) -> bool {
+    let mut dependencies = dependent.dependencies();
+    dependencies.any(|item| item.restarts && item.service == other.get(labels::SERVICE))
 }
 
 /// A container that ran until the command stopped it.
@@ -132,11 +128,36 @@ pub(super) struct Stopped {
     pub(super) is_resumed: bool,
 }
 
-#[derive(Debug, Clone)]
-pub(super) struct Created {
-    pub(super) part: Part,
-    /// The start of the id of the container that it replaces.
-    pub(super) predecessor: Option<String>,
+impl Stopped {
+    pub(super) fn new(part: Part, inspected: &Container) -> Self {
+        Self {
+            part,
+            has_data: !inspected.data().is_empty(),
+            is_aside: false,
+            is_resumed: false,
+        }
+    }
+
+    /// Whether it may run beside its successor.
+    pub(super) fn may_overlap(&self) -> bool {
+        !self.has_data && requested_order(self.part.labels()) != Some(false)
+    }
+}
+
+/// The time of an event. The default is the present.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Deref)]
+pub(super) struct Timestamp(Instant);
+
+impl Timestamp {
+    pub(super) fn renew(&mut self) {
+        self.0 = Instant::now();
+    }
+}
+
+impl Default for Timestamp {
+    fn default() -> Self {
+        Self(Instant::now())
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -158,19 +179,19 @@ pub(super) enum Outcome {
     Other,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Journal {
     /// By the names of their replicas.
     pub(super) stopped: BTreeMap<ContainerNameBuf, Stopped>,
     /// In the order of their creation, so each follows its dependencies.
-    pub(super) created: Vec<Created>,
+    pub(super) created: Vec<Part>,
     /// The replicas that can be [orphans](super::orphans).
     pub(super) held: Vec<HeldReplica>,
     /// The services that had never run before the command.
     pub(super) new_services: BTreeSet<ServiceId>,
     /// Whether it is an `up` that removes orphans, and creates nothing.
     pub(super) only_removes: bool,
-    pub(super) begun: Instant,
+    pub(super) begun: Timestamp,
     /// The ports at which the predecessors that stop first have listened, by the names of their replicas.
     pub(super) listeners: BTreeMap<ContainerNameBuf, BTreeSet<u16>>,
     /// The keys of the containers whose start has been requested.
@@ -199,7 +220,7 @@ pub(super) struct Journal {
     pub(super) needs_undo: bool,
     /// The number of the client's requests that are under way, and of its hooks that run.
     pub(super) activities: usize,
-    pub(super) last_activity: Instant,
+    pub(super) last_activity: Timestamp,
     /// The clients that have taken a step. The nodes of their containers wait as long as these calls are open.
     pub(super) calls: BTreeMap<Client, OpenCall>,
     /// Lets the readers of the releases wait for the result.
@@ -220,37 +241,8 @@ pub(super) struct Journal {
 impl Journal {
     pub(super) fn new(runs: Arc<Runs>) -> Self {
         Self {
-            stopped: BTreeMap::new(),
-            created: Vec::new(),
-            held: Vec::new(),
-            new_services: BTreeSet::new(),
-            only_removes: false,
-            begun: Instant::now(),
-            listeners: BTreeMap::new(),
-            requested: BTreeSet::new(),
-            started: BTreeSet::new(),
-            refused: BTreeMap::new(),
-            deploys: BTreeMap::new(),
-            first_deploy: None,
-            verified: BTreeSet::new(),
-            unmet: BTreeSet::new(),
-            hooks: BTreeSet::new(),
-            failed: BTreeSet::new(),
-            failure: None,
-            is_reported: false,
-            needs_undo: false,
-            activities: 0,
-            last_activity: Instant::now(),
-            calls: BTreeMap::new(),
-            project_call: None,
-            first_starts: BTreeSet::new(),
             runs,
-            is_interrupted: false,
-            has_seen_defect: false,
-            is_watched: false,
-            is_superseded: false,
-            is_over: false,
-            is_finished: false,
+            ..Self::default()
         }
     }
 
@@ -282,13 +274,11 @@ impl Journal {
 
     /// Counts the command as failed if its client has left before its end. Returns whether the command has ended.
     pub(super) fn review(&mut self, nodes: &Nodes, project: &str) -> bool {
-        let has_started_all = self.unmet.is_empty() && self.has_started_all(nodes);
+        let is_complete = self.is_complete(nodes);
         let has_left = match self.unmet.is_empty() {
             // `compose create` looks the same, and `compose start` can follow it.
             true => {
-                !has_started_all
-                    && !self.created.is_empty()
-                    && self.is_silent_for(RECONNECTION_TIME)
+                !is_complete && !self.created.is_empty() && self.is_silent_for(RECONNECTION_TIME)
             }
             false => self.is_silent_for(QUIET_TIME),
         };
@@ -301,35 +291,31 @@ impl Journal {
             self.unmet.clear();
             self.is_reported = true;
         }
-        let is_attached = || {
-            self.calls
-                .keys()
-                .any(|client| self.runs.follows(project, *client))
-        };
+        let mut clients = self.calls.keys();
+        let is_attached = clients.any(|client| self.runs.follows(project, *client));
         self.deploys.is_empty()
             && match self.failure {
-                Some(_) => self.is_silent_for(if self.is_reported {
-                    QUIET_TIME
-                } else {
-                    RECONNECTION_TIME
-                }),
-                None if has_started_all => {
-                    self.is_silent_for(QUIET_TIME)
-                        || (self.is_idle_for(QUIET_TIME) && is_attached())
-                }
+                Some(_) if self.is_reported => self.is_silent_for(QUIET_TIME),
+                Some(_) => self.is_silent_for(RECONNECTION_TIME),
+                None if is_complete && is_attached => self.is_idle_for(QUIET_TIME),
+                None if is_complete => self.is_silent_for(QUIET_TIME),
                 None => self.created.is_empty() && !self.has_client(),
             }
     }
 
     /// Returns the result of the command at its end. An `up` that is interrupted before its first start looks like `compose create`.
     pub(super) fn outcome(&self, nodes: &Nodes) -> Outcome {
-        let has_started = !self.requested.is_empty() || !self.started.is_empty();
         match self.failure {
-            Some(_) if has_started || !self.is_interrupted => Outcome::Failed,
-            None if self.unmet.is_empty() && self.has_started_all(nodes) => Outcome::Deployed,
-            None if has_started => Outcome::Failed,
+            Some(_) if self.has_started_any() || !self.is_interrupted => Outcome::Failed,
+            None if self.is_complete(nodes) => Outcome::Deployed,
+            None if self.has_started_any() => Outcome::Failed,
             _ => Outcome::Other,
         }
+    }
+
+    /// Iterates over the held replicas whose removal the client has requested.
+    pub(super) fn orphans(&self) -> impl Iterator<Item = &HeldReplica> {
+        self.held.iter().filter(|held| held.is_removed)
     }
 
     /// Whether the command has orphans, and must remove them if it ends now. `compose create` ends without a start.
@@ -342,10 +328,9 @@ impl Journal {
 
     /// Whether a new container might replace an orphan: it belongs to a new service, and is no job.
     pub(super) fn takes_over(&self, new: &Part) -> bool {
+        let service = ServiceId::of(&new.replica, new.labels());
         !self.held.is_empty()
-            && self
-                .new_services
-                .contains(&ServiceId::of(&new.replica, new.labels()))
+            && self.new_services.contains(&service)
             && !self.jobs().contains(new.service())
     }
 
@@ -368,25 +353,29 @@ impl Journal {
     /// Whether an id or a temporary name means one of its containers.
     pub(super) fn has(&self, reference: &str) -> bool {
         let replica = split_temporary(reference).map(|(_, replica)| replica);
-        let created = self.created.iter().map(|own| &own.part);
-        let mut parts = created.chain(self.stopped.values().map(|own| &own.part));
+        let stopped = self.stopped.values().map(|own| &own.part);
+        let mut parts = self.created.iter().chain(stopped);
         parts.any(|part| part.id == reference || Some(part.replica.as_str()) == replica)
     }
 
     /// Whether a detached deploy is under way for the service of a new container.
     pub(super) fn is_detached(&self, id: &str) -> bool {
-        let new = self.created.iter().find(|new| new.part.id == id);
+        let new = self.created.iter().find(|new| new.id == id);
         new.is_some_and(|new| {
             (self.deploys.values()).any(|(service, progress)| {
-                service == new.part.service() && *progress == Progress::Detached
+                service == new.service() && *progress == Progress::Detached
             })
         })
     }
 
-    pub(super) fn successor_of(&self, stopped: &Part) -> Option<&Created> {
-        self.created
-            .iter()
-            .find(|new| new.part.replica == stopped.replica)
+    /// Returns the entry of a container that the command has stopped.
+    pub(super) fn find_stopped(&self, container: &Container) -> Option<&Stopped> {
+        let stopped = self.stopped.get(container.name());
+        stopped.filter(|own| own.part.id == container.id())
+    }
+
+    pub(super) fn successor_of(&self, old: &Part) -> Option<&Part> {
+        self.created.iter().find(|new| new.replica == old.replica)
     }
 
     /// Iterates over the containers without a successor that the client has stopped for the replacement of a dependency.
@@ -397,16 +386,13 @@ impl Journal {
 
     /// Whether the client restarts a container, because it has replaced a dependency of that.
     pub(super) fn restarts(&self, part: &Part) -> bool {
-        self.created.iter().any(|new| part.restarts_with(&new.part))
+        let mut created = self.created.iter();
+        created.any(|new| restarts_with(part.labels(), new.labels()))
     }
 
     /// Returns the services for whose end one of its containers waits.
     pub(super) fn jobs(&self) -> BTreeSet<&str> {
-        let parts = self
-            .created
-            .iter()
-            .map(|new| &new.part)
-            .chain(self.stopped_dependents());
+        let parts = self.created.iter().chain(self.stopped_dependents());
         let dependencies = parts.flat_map(|part| part.labels().dependencies());
         dependencies
             .filter(|own| own.awaits_completion)
@@ -416,17 +402,22 @@ impl Journal {
 
     /// Returns the containers whose start the client has yet to request.
     pub(super) fn waiting(&self, nodes: &Nodes) -> Vec<&Part> {
-        let all = self
-            .created
-            .iter()
-            .map(|new| &new.part)
-            .chain(self.stopped_dependents());
+        let all = self.created.iter().chain(self.stopped_dependents());
         let mut waiting = Vec::from_iter(all.filter(|part| !self.requested.contains(part.key())));
         waiting.retain(|part| {
             let mut own = nodes.containers_on(part.node);
             own.any(|known| known.key() == part.key() && !known.is_running)
         });
         waiting
+    }
+
+    pub(super) fn has_started_any(&self) -> bool {
+        !self.requested.is_empty() || !self.started.is_empty()
+    }
+
+    /// Whether the client has started all containers, and waits for none.
+    pub(super) fn is_complete(&self, nodes: &Nodes) -> bool {
+        self.unmet.is_empty() && self.has_started_all(nodes)
     }
 
     /// Whether the client has requested its last start, and all have ended.
@@ -442,7 +433,7 @@ impl Journal {
     pub(super) fn is_in_the_way(&self, nodes: &Nodes, deployed: Labels<'_>) -> bool {
         let service = deployed.get(labels::SERVICE);
         let mut dependents = BTreeSet::from([service.to_owned()]);
-        for Created { part, .. } in &self.created {
+        for part in &self.created {
             if part.depends_on(&dependents) {
                 dependents.insert(part.service().to_owned());
             }
@@ -460,12 +451,8 @@ impl Journal {
 
     /// Iterates over the new sidecars of a service.
     pub(super) fn sidecars_of<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Part> {
-        let created = self.created.iter().map(|new| &new.part);
-        created.filter(move |part| {
-            part.owner
-                .as_ref()
-                .is_some_and(|owner| owner.service == service)
-        })
+        let created = self.created.iter();
+        created.filter(move |part| part.has_owner(|owner| owner.service == service))
     }
 
     /// Notes whether an inspection shows a container as the client wants it. With `can_wait_for_all`, that can be the option `--wait`.
@@ -488,7 +475,7 @@ impl Journal {
             }),
         };
         drop(conditions);
-        self.last_activity = Instant::now();
+        self.last_activity.renew();
         self.has_seen_defect |= is_unmet && Defect::of(shown, false).is_some();
         match is_unmet && shown.status() != Status::Created {
             true => self.unmet.insert(service),
@@ -505,6 +492,10 @@ impl Journal {
         for dependency in container.labels().dependencies() {
             self.unmet.remove(dependency.service);
         }
+    }
+
+    pub(super) fn note_started(&mut self, container: &Container) {
+        self.started.insert(container.key().to_owned());
     }
 
     pub(super) fn note_failure(&mut self, error: &Error) {

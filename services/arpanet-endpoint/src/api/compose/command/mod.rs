@@ -23,14 +23,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use self::journal::{Created, Journal, Part, Stopped};
+use self::journal::{Journal, Owner, Part, Stopped, restarts_with};
 use self::orphans::HeldReplica;
 pub(crate) use self::readers::PauseUndo;
 pub(crate) use self::registry::Commands;
 use super::Client;
-use crate::decisions::overlap::requested_order;
 use crate::docker::{Container, ContainerName, Status, labels};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
@@ -38,7 +37,7 @@ use crate::model::{AnyContainer, Caller, Capability, Generation, Order, Place};
 use crate::services::aside::SetAside;
 use crate::services::creation;
 use crate::services::revisions::releases;
-use crate::transport::{Engine, Filters};
+use crate::transport::{Engine, Filters, Nodes};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the response with an error waits for the undo.
@@ -77,7 +76,8 @@ struct Activity(Arc<Command>);
 impl Drop for Activity {
     fn drop(&mut self) {
         let mut journal = self.0.journal.lock();
-        (journal.activities, journal.last_activity) = (journal.activities - 1, Instant::now());
+        journal.activities -= 1;
+        journal.last_activity.renew();
     }
 }
 
@@ -106,6 +106,10 @@ impl Command {
         })
     }
 
+    fn nodes(&self) -> Arc<Nodes> {
+        self.inventories.site.nodes()
+    }
+
     fn begin_activity(self: &Arc<Self>) -> Activity {
         self.journal.lock().activities += 1;
         self.watch();
@@ -116,35 +120,30 @@ impl Command {
     /// The failure of the command, if the step has had to wait for the undo of that.
     async fn begin_step(self: &Arc<Self>, client: Client) -> Result<Step> {
         let site = &self.inventories.site;
+        let open_command = || releases::open_command(site, &self.project);
         let open_call = || site.open_call(client.new_caller(site.local.node));
         let caller = {
             let mut journal = self.journal.lock();
-            journal
-                .project_call
-                .get_or_insert_with(|| releases::open_command(site, &self.project));
+            journal.project_call.get_or_insert_with(open_command);
             // The file of the next run can have the orphans of an interrupted one again.
             if client.is_compose() && !journal.has_run(client) && !journal.is_connected() {
-                (journal.held, journal.begun) = (Vec::new(), Instant::now());
+                journal.held.clear();
+                journal.begun.renew();
             }
-            journal
-                .calls
-                .entry(client)
-                .or_insert_with(open_call)
-                .caller
-                .clone()
+            let call = journal.calls.entry(client).or_insert_with(open_call);
+            call.caller.clone()
         };
         let activity = self.begin_activity();
         let _turn = Arc::clone(&self.turn).read_owned().await;
-        let failure = self.journal.lock().failure.clone();
-        failure.map_or(
-            Ok(Step {
-                activity,
-                client,
-                caller,
-                _turn,
-            }),
-            Err,
-        )
+        if let Some(failure) = &self.journal.lock().failure {
+            return Err(failure.clone());
+        }
+        Ok(Step {
+            activity,
+            client,
+            caller,
+            _turn,
+        })
     }
 
     /// Makes sure that a task ends or undoes the command when its client has gone silent.
@@ -156,7 +155,7 @@ impl Command {
         self.inventories.site.spawn(async move {
             while !command.journal.lock().is_over {
                 sleep(POLL_INTERVAL).await;
-                let nodes = command.inventories.site.nodes();
+                let nodes = command.nodes();
                 let has_ended = command.journal.lock().review(&nodes, &command.project);
                 if command.journal.lock().needs_undo {
                     undo::undo(&command).await;
@@ -199,7 +198,7 @@ impl Command {
         };
         let is_ending = |journal: &Journal| {
             !(journal.is_over || journal.is_connected())
-                && journal.can_remove_orphans(&self.inventories.site.nodes())
+                && journal.can_remove_orphans(&self.nodes())
         };
         let must_wait = |journal: &Journal| is_undecided(journal) || is_ending(journal);
         while must_wait(&self.journal.lock()) {
@@ -215,25 +214,18 @@ impl Command {
     /// Ends the command now if its result is known, or will be after [`journal::QUIET_TIME`].
     async fn settle(self: &Arc<Self>) {
         self.wait_for_undo().await;
-        let has_ended = {
-            let journal = self.journal.lock();
-            match journal.failure {
-                Some(_) => journal.is_reported || !journal.has_client(),
-                None => {
-                    journal.activities == 0
-                        && journal.unmet.is_empty()
-                        && journal.has_started_all(&self.inventories.site.nodes())
-                }
-            }
-        };
-        let is_pending = {
+        let can_finish = {
             let mut journal = self.journal.lock();
+            let has_ended = match journal.failure {
+                Some(_) => journal.is_reported || !journal.has_client(),
+                None => journal.activities == 0 && journal.is_complete(&self.nodes()),
+            };
             // The next command must not get this one's error.
             let is_pending = has_ended && (journal.needs_undo || !journal.deploys.is_empty());
             journal.is_superseded |= is_pending;
-            is_pending
+            has_ended && !is_pending
         };
-        if has_ended && !is_pending {
+        if can_finish {
             undo::finish(self).await;
         }
     }
@@ -246,70 +238,38 @@ impl Step {
 
     /// Records a container that is about to be stopped. Returns false for a sidecar that must keep running.
     pub(in crate::api) fn note_stop(&self, engine: &Engine, container: &Container) -> bool {
-        let nodes = self.command().inventories.site.nodes();
-        let mut journal = self.command().journal.lock();
-        if journal
-            .stopped
-            .get(container.name())
-            .is_some_and(|own| own.is_resumed && own.part.id == container.id())
-        {
+        let (nodes, mut journal) = (self.command().nodes(), self.command().journal.lock());
+        let earlier = journal.find_stopped(container);
+        if earlier.is_some_and(|own| own.is_resumed) {
             return false;
-        } else if container.status() == Status::Running && container.place() == Place::Current {
-            let part = Part::of(&nodes, engine.node, container);
-            let has_data = !container.data().is_empty();
-            let mut serving = journal
-                .held
-                .iter()
-                .filter(|held| held.is_removed && !held.is_exclusive());
-            let is_resumed = !has_data
-                && requested_order(part.labels()) != Some(false)
-                && serving.any(|orphan| part.is_sidecar_of(&orphan.part));
-            let stopped = Stopped {
-                part,
-                has_data,
-                is_aside: false,
-                is_resumed,
-            };
-            journal.stopped.insert(container.name().to_owned(), stopped);
-            return !is_resumed;
+        } else if container.status() != Status::Running || container.place() != Place::Current {
+            return true;
         }
-        true
+        let mut stopped = Stopped::new(Part::of(&nodes, engine.node, container), container);
+        let is_serving_owner = |orphan: &HeldReplica| {
+            stopped.part.is_sidecar_of(&orphan.part) && !orphan.is_exclusive()
+        };
+        let keeps_running = stopped.may_overlap() && journal.orphans().any(is_serving_owner);
+        stopped.is_resumed = keeps_running;
+        journal.stopped.insert(container.name().to_owned(), stopped);
+        !keeps_running
     }
 
     /// Sets a container aside in place of its removal, if it has run and has a successor. Returns whether it has done so.
     pub(in crate::api) async fn set_aside(&self, engine: &Engine, container: &Container) -> bool {
-        let (command, replica) = (self.command(), container.name());
+        let (command, nodes, replica) = (self.command(), self.command().nodes(), container.name());
         let is_predecessor = {
             let journal = command.journal.lock();
-            let stopped = journal
-                .stopped
-                .get(replica)
-                .filter(|own| own.part.id == container.id());
-            let successor = stopped.and_then(|own| journal.successor_of(&own.part));
-            let nodes = command.inventories.site.nodes();
-            successor
-                .filter(|new| nodes.container(&new.part.id).is_some())
-                .and_then(|new| new.predecessor.as_ref())
+            let stopped = journal.find_stopped(container);
+            let new = stopped.and_then(|own| journal.successor_of(&own.part)?.summary(&nodes));
+            new.and_then(AnyContainer::predecessor)
                 .is_some_and(|start| container.id().starts_with(start))
         };
-        let is_possible = command
-            .inventories
-            .site
-            .nodes()
-            .all_have(Capability::KEEPERS);
+        let request = SetAside::with(container.id(), replica);
         let is_aside = is_predecessor
-            && is_possible
-            && engine
-                .ask(SetAside::with(container.id(), replica))
-                .await
-                .is_ok();
-        if let Some(stopped) = command
-            .journal
-            .lock()
-            .stopped
-            .get_mut(replica)
-            .filter(|_| is_aside)
-        {
+            && nodes.all_have(Capability::KEEPERS)
+            && engine.ask(request).await.is_ok();
+        if is_aside && let Some(stopped) = command.journal.lock().stopped.get_mut(replica) {
             stopped.is_aside = true;
         }
         is_aside
@@ -322,70 +282,45 @@ impl Step {
         predecessor: Option<String>,
         listeners: BTreeSet<u16>,
     ) -> Result<()> {
-        let (command, plan) = (self.command(), &new.plan);
-        let nodes = command.inventories.site.nodes();
-        let part = Part::new(
-            &nodes,
-            new.engine.node,
-            new.container.id(),
-            ContainerName::new(plan.replica()),
-            plan.settings.clone(),
-        );
-        let keeps_serving = |owner: &str| {
-            let is_deploy = Generation::of(plan.settings.labels())
-                .is_some_and(|own| [Order::Deploy, Order::DeployOnSharedData].contains(&own.order));
-            is_deploy
-                && nodes.all_have(Capability::KEEPERS)
-                && predecessor
-                    .as_ref()
-                    .is_some_and(|start| owner.starts_with(start))
-        };
-        let (mut sidecars, stops_first) = (Vec::new(), !part.labels().has(labels::GENERATION));
-        let is_predecessor =
-            |held: &HeldReplica| !held.is_removed && held.part.replica == part.replica;
+        let (command, nodes) = (self.command(), self.command().nodes());
+        let (node, replica) = (new.engine.node, ContainerName::new(new.plan.replica()));
+        let settings = new.plan.settings.clone();
+        let part = Part::new(&nodes, node, new.container.id(), replica, settings);
         {
-            let mut journal = command.journal.lock();
+            let journal = &mut *command.journal.lock();
             // The client of an earlier version has left, and the failure of its deploy would now be reported to this one.
             journal
                 .deploys
                 .retain(|_, (service, _)| service != part.service());
-            journal
-                .created
-                .retain(|earlier| earlier.part.replica != part.replica);
+            journal.created.retain(|earlier| earlier.replica != replica);
+            journal.created.push(part.clone());
             journal.listeners.insert(part.replica.clone(), listeners);
-            journal.created.push(Created {
-                part: part.clone(),
-                predecessor: predecessor.clone(),
-            });
         }
-        self.release(|held| {
-            (stops_first && is_predecessor(held))
-                || (!held.is_removed && held.part.restarts_with(&part))
-        })
-        .await?;
+        let stops_first = !part.labels().has(labels::GENERATION);
+        let is_predecessor = |held: &HeldReplica| !held.is_removed && held.part.replica == replica;
+        let is_dependent = |held: &HeldReplica| {
+            !held.is_removed && restarts_with(held.part.labels(), part.labels())
+        };
+        self.release(|held| (stops_first && is_predecessor(held)) || is_dependent(held))
+            .await?;
+        let is_deploy = Generation::of(part.labels())
+            .is_some_and(|own| [Order::Deploy, Order::DeployOnSharedData].contains(&own.order));
+        let serving = predecessor.filter(|_| is_deploy && nodes.all_have(Capability::KEEPERS));
+        let keeps_serving = |owner: &Owner| serving.iter().any(|start| owner.id.starts_with(start));
+        let mut sidecars = Vec::new();
         {
             let mut journal = command.journal.lock();
             journal.held.retain(|held| !is_predecessor(held));
             for own in journal.stopped.values_mut() {
-                let may_overlap =
-                    !own.has_data && requested_order(own.part.labels()) != Some(false);
-                if may_overlap
-                    && own
-                        .part
-                        .owner
-                        .as_ref()
-                        .is_some_and(|owner| keeps_serving(&owner.id))
-                {
+                if own.may_overlap() && own.part.has_owner(keeps_serving) {
                     own.is_resumed = true;
-                    sidecars.push(own.part.id.clone());
+                    sidecars.push(own.part.clone());
                 }
             }
         }
-        for id in sidecars {
-            if let Some((node, _)) = nodes.container(&id)
-                && let Some(engine) = &node.engine
-            {
-                let _ = engine.start(&id).await;
+        for sidecar in sidecars {
+            if let Some(engine) = nodes.engine(sidecar.node) {
+                let _ = engine.start(&sidecar.id).await;
             }
         }
         Ok(())

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::NodeAddr;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
@@ -48,9 +47,9 @@ pub(super) struct HeldReplica {
 }
 
 impl HeldReplica {
-    pub(super) fn orphan(nodes: &Nodes, node: NodeAddr, inspected: Container) -> Self {
+    pub(super) fn orphan(part: Part, inspected: Container) -> Self {
         Self {
-            part: Part::of(nodes, node, &inspected),
+            part,
             requested: inspected.id().to_owned(),
             inspected,
             parameters: Parameters::default(),
@@ -128,10 +127,12 @@ impl Journal {
     /// Returns the services that the client has removed with all their replicas.
     fn orphaned_services(&self, inventories: &Inventories) -> BTreeSet<ServiceId> {
         let nodes = inventories.site.nodes();
-        let removed = || self.held.iter().filter(|held| held.is_removed);
-        let mut services = BTreeSet::from_iter(removed().map(|held| held.inspected.unit()));
+        let mut services = BTreeSet::from_iter(self.orphans().map(|held| held.inspected.unit()));
         services.retain(|service| {
-            let own = || removed().filter(|held| held.inspected.is_in_unit(service));
+            let own = || {
+                self.orphans()
+                    .filter(|held| held.inspected.is_in_unit(service))
+            };
             let mut replicas = inventories.replicas_of(&nodes, service).into_iter();
             replicas.all(|known| own().any(|held| held.inspected.number() == known.number()))
         });
@@ -147,7 +148,7 @@ impl Step {
         container: &Container,
         parameters: &Parameters,
     ) -> bool {
-        let (command, nodes) = (self.command(), self.command().inventories.site.nodes());
+        let (command, nodes) = (self.command(), self.command().nodes());
         let can_return = container.managed_service().is_some()
             && !container.labels().is_applied()
             && !container.workload().has_derived();
@@ -161,7 +162,7 @@ impl Step {
         {
             (node, current) = (host.node, found);
         }
-        let mut held = HeldReplica::orphan(&nodes, node, current);
+        let mut held = HeldReplica::orphan(Part::of(&nodes, node, &current), current);
         let mut journal = command.journal.lock();
         if journal.successor_of(&held.part).is_some() {
             return false;
@@ -250,7 +251,7 @@ impl Step {
             request.replaces = Vec::from_iter(journal.orphaned_services(inventories));
             request.is_of_new_service = is_new;
             journal.new_services.extend(is_new.then_some(service));
-            let mut orphans = journal.held.iter().filter(|held| held.is_removed);
+            let mut orphans = journal.orphans();
             orphans
                 .find(|held| held.part.replica == request.name)
                 .cloned()
@@ -270,10 +271,8 @@ impl Step {
         is_new: bool,
     ) -> bool {
         let (inventories, journal) = (&self.command().inventories, self.command().journal.lock());
-        let (nodes, orphaned) = (
-            inventories.site.nodes(),
-            journal.orphaned_services(inventories),
-        );
+        let nodes = inventories.site.nodes();
+        let orphaned = journal.orphaned_services(inventories);
         let mut ports = request.ports.fixed();
         for known in inventories.replicas_of(&nodes, service) {
             ports.retain(|port| !known.is_running || !known.labels().all_ports().contains(port));
@@ -284,7 +283,7 @@ impl Step {
             known.labels().get(labels::PROJECT) == request.project
                 && known.is_serving()
                 && !orphaned.contains(&known.unit())
-                && (journal.created.iter()).all(|new| new.part.replica != known.name)
+                && (journal.created.iter()).all(|new| new.replica != known.name)
         });
         candidates.any(|known| {
             (is_new && is_undecided)
@@ -297,8 +296,7 @@ impl Step {
 impl Commands {
     /// Begins a step for a run of Compose whose command holds a replica.
     async fn step_with_held(&self, client: Client) -> Result<Option<Step>> {
-        let command = self.all().into_values().find(|command| {
-            let journal = command.journal.lock();
+        let command = self.select(|journal| {
             journal.has_run(client) && !journal.held.is_empty() && journal.failure.is_none()
         });
         match command {
@@ -322,21 +320,18 @@ impl Commands {
             return Ok(());
         };
         let command = Arc::clone(step.command());
-        let orphaned = command
-            .journal
-            .lock()
-            .orphaned_services(&command.inventories);
-        let released = step
-            .release(|held| !orphaned.contains(&held.inspected.unit()))
-            .await;
+        let (journal, inventories) = (&command.journal, &command.inventories);
+        let orphaned = journal.lock().orphaned_services(inventories);
+        let is_due = |held: &HeldReplica| !orphaned.contains(&held.inspected.unit());
+        let released = step.release(is_due).await;
         drop(step);
         if let Err(error) = released {
             return Err(command.fail(&error).await);
         }
-        command.journal.lock().held.retain(|held| held.is_removed);
+        journal.lock().held.retain(|held| held.is_removed);
         command.adopt_new_services().await;
         let only_removes = {
-            let mut journal = command.journal.lock();
+            let mut journal = journal.lock();
             journal.only_removes = journal.created.is_empty() && !journal.held.is_empty();
             journal.only_removes
         };

@@ -36,11 +36,10 @@ impl Commands {
         client: Client,
         can_act: bool,
     ) {
-        if self.end_own(project, client).await {
-        } else if can_act {
-            self.pause_undos(project, client).await;
-        } else {
-            self.wait_for_undo(project).await;
+        match self.end_own(project, client).await {
+            true => {}
+            false if can_act => self.pause_undos(project, client).await,
+            false => self.wait_for_undo(project).await,
         }
     }
 
@@ -54,11 +53,8 @@ impl Commands {
     /// Sends [`PauseUndo`] to each node that might undo a command, and holds the pauses while the client can act on its list.
     async fn pause_undos(self: &Arc<Self>, project: &str, client: Client) {
         let (site, nodes) = (&self.inventories.site, self.inventories.site.nodes());
-        let all = Vec::from_iter(
-            nodes
-                .containers()
-                .filter(|known| known.labels().get(labels::PROJECT) == project),
-        );
+        let mut all = Vec::from_iter(nodes.containers());
+        all.retain(|known| known.labels().get(labels::PROJECT) == project);
         // Any node can recover a command that has lost its entry node.
         let is_unfinished = all.iter().any(|known| {
             ![ServingState::Running, ServingState::Stopped].contains(&known.state())
@@ -86,9 +82,8 @@ impl Commands {
 
     /// Whether a run of Compose might send a further step. One that only follows logs stays connected, but sends nothing.
     fn can_act(&self, project: &str, client: Client) -> bool {
-        let command = self.all().remove(project);
         self.runs.is_connected(client)
-            && match command.filter(|command| command.journal.lock().has_run(client)) {
+            && match self.of_run(project, client) {
                 Some(command) => command.journal.lock().failure.is_none(),
                 None => self.runs.is_active(client) || self.runs.is_converging(project, client),
             }
@@ -98,12 +93,9 @@ impl Commands {
     pub(crate) async fn pause_undo(&self, request: PauseUndo) -> Streamed {
         let (site, project, requested) = (&self.inventories.site, &request.project, Instant::now());
         self.wait_for_undo(project).await;
+        let command = self.all().remove(project);
         let mut locks = vec![site.mutex(LocalLock::Recovery(project))];
-        locks.extend(
-            self.all()
-                .get(project)
-                .map(|command| Arc::clone(&command.undo_lock)),
-        );
+        locks.extend(command.map(|command| Arc::clone(&command.undo_lock)));
         for lock in &locks {
             drop(lock.lock().await);
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::journal::{Created, Journal, Part, Stopped};
+use super::journal::{Journal, Part, Stopped, restarts_with};
 use super::{Command, POLL_INTERVAL};
 use crate::docker::ContainerName;
 use crate::docker::labels::{self, ASIDE_SUFFIX};
@@ -65,22 +65,14 @@ fn find_unfinished(services: &Services) -> BTreeSet<CommandId> {
     let inventory = services.site.inventory();
     let aside = services.aside.replicas();
     let nodes = services.site.nodes();
-    let idle = Vec::from_iter(
-        inventory
-            .containers
-            .values()
-            .filter(|known| !known.is_running && known.place() == Place::Current),
-    );
+    let mut idle = Vec::from_iter(inventory.containers.values());
+    idle.retain(|known| !known.is_running && known.place() == Place::Current);
     let is_unfinished = |new: &ContainerSummary, caller: &Caller| {
         let waits_for_it = |known: &&ContainerSummary| {
-            let is_dependent = || {
-                known.labels().dependencies().any(|other| {
-                    other.restarts && other.service == new.labels().get(labels::SERVICE)
-                })
-            };
             (known.id == new.id && known.is_unstarted())
                 || new.predecessor().is_some_and(|id| known.id.starts_with(id))
-                || (is_dependent() && is_stopped_by(services, *known, caller))
+                || (restarts_with(known.labels(), new.labels())
+                    && is_stopped_by(services, *known, caller))
         };
         let is_displaced = |old: &ContainerSummary| {
             new.takes_over_from(old)
@@ -114,22 +106,15 @@ fn is_stopped_by(services: &Services, container: &dyn AnyContainer, caller: &Cal
 }
 
 async fn recover(services: &Services, project: &str, caller: &Caller) -> Result<()> {
-    let _lease = services
-        .site
-        .lock(ClusterLock::Recovery(project.to_owned()))
-        .await?;
-    let undo_lock = services.site.mutex(LocalLock::Recovery(project));
+    let (site, inventories) = (&services.site, Arc::clone(&services.inventories));
+    let _lease = site.lock(ClusterLock::Recovery(project.to_owned())).await?;
+    let undo_lock = site.mutex(LocalLock::Recovery(project));
     while Arc::strong_count(&undo_lock) > 1 {
         sleep(POLL_INTERVAL).await;
     }
     let journal = read_journal(services, project, caller).await?;
-    let command = Command::new(
-        Arc::clone(&services.inventories),
-        project,
-        journal,
-        undo_lock,
-    );
-    let nodes = services.site.nodes();
+    let command = Command::new(inventories, project, journal, undo_lock);
+    let nodes = site.nodes();
     for new in Vec::from_iter(nodes.containers()) {
         if new.labels().has(labels::REPLACES) && Caller::of(new.labels()).as_ref() == Some(caller) {
             command.adopt_orphans(new).await;
@@ -160,69 +145,44 @@ async fn read_journal(services: &Services, project: &str, caller: &Caller) -> Re
         if let Some((_, replica)) = split_temporary_of(&known.name, known.labels()) {
             replica.clone_into(&mut part.replica.0);
         }
-        journal
-            .started
-            .extend((!known.is_unstarted()).then(|| known.key().to_owned()));
-        journal.created.push(Created {
-            part,
-            predecessor: known.predecessor().map(str::to_owned),
-        });
+        if !known.is_unstarted() {
+            journal.started.insert(known.key().to_owned());
+        }
+        journal.created.push(part);
     }
-    let lists = nodes
-        .list(Selection::Labels(&[format!(
-            "{}={project}",
-            labels::PROJECT
-        )]))
-        .await?;
-    for (engine, listed) in Vec::from_iter(
-        lists
-            .found
-            .iter()
-            .flat_map(|(engine, list)| list.iter().map(move |listed| (engine, listed))),
-    ) {
-        let is_aside = listed.labels().mark_aside(listed.name());
+    let filter = [format!("{}={project}", labels::PROJECT)];
+    let lists = nodes.list(Selection::Labels(&filter)).await?.found;
+    let all = lists
+        .iter()
+        .flat_map(|(engine, list)| list.iter().map(move |listed| (engine, listed)));
+    for (engine, listed) in Vec::from_iter(all) {
+        let (id, is_aside) = (listed.id(), listed.labels().mark_aside(listed.name()));
         let replica = ContainerName::new(listed.name().trim_end_matches(ASIDE_SUFFIX));
-        let successor = journal
-            .created
-            .iter()
-            .find(|new| new.part.replica == replica && new.part.id != listed.id());
-        let has_run = match successor {
+        let is_successor = |new: &&Part| new.replica == replica && new.id != id;
+        let has_run = match journal.created.iter().find(is_successor) {
             Some(_) if is_aside => true,
             Some(new)
-                if !new.part.labels().is_set(labels::GENERATION)
+                if !new.labels().is_set(labels::GENERATION)
                     && run_state(services, listed) == Some(RunState::Running) =>
             {
-                listed.is_running()
-                    || nodes
-                        .container(listed.id())
-                        .is_some_and(|(_, known)| known.is_stopped_by_command())
+                let known = nodes.container(id);
+                listed.is_running() || known.is_some_and(|(_, known)| known.is_stopped_by_command())
             }
             _ => {
                 !is_aside
                     && is_stopped_by(services, listed, caller)
-                    && created.iter().all(|(_, new)| new.id != listed.id())
+                    && created.iter().all(|(_, new)| new.id != id)
             }
         };
         if has_run {
-            let inspected = engine.inspect(listed.id()).await?;
-            let part = Part::new(
-                &nodes,
-                engine.node,
-                listed.id(),
-                replica,
-                inspected.settings(),
-            );
-            let has_data = !inspected.data().is_empty();
-            let is_resumed = inspected.is_running() && part.owner.is_some();
-            journal.stopped.insert(
-                replica.to_owned(),
-                Stopped {
-                    part,
-                    has_data,
-                    is_aside,
-                    is_resumed,
-                },
-            );
+            let inspected = engine.inspect(id).await?;
+            let part = Part::new(&nodes, engine.node, id, replica, inspected.settings());
+            let stopped = Stopped {
+                is_aside,
+                is_resumed: inspected.is_running() && part.owner.is_some(),
+                ..Stopped::new(part, &inspected)
+            };
+            journal.stopped.insert(replica.to_owned(), stopped);
         }
     }
     journal.note_failure(&Error::conflict(

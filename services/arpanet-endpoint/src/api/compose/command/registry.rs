@@ -41,35 +41,47 @@ impl Commands {
         all.clone()
     }
 
-    /// Returns the command to which a request for a container with these labels belongs. Only its own client belongs to one that has failed.
-    pub(super) fn find(&self, all_labels: Labels<'_>, client: Client) -> Option<Arc<Command>> {
-        let command = self.all().remove(all_labels.get(labels::PROJECT))?;
-        let journal = command.journal.lock();
-        let applies =
-            !journal.is_superseded && (journal.failure.is_none() || journal.shares_failure(client));
-        drop(journal);
-        applies.then_some(command)
+    pub(super) fn select(&self, is_meant: impl Fn(&Journal) -> bool) -> Option<Arc<Command>> {
+        let mut all = self.all().into_values();
+        all.find(|command| is_meant(&command.journal.lock()))
+    }
+
+    /// Returns the command of a project if the client is its own run of Compose.
+    pub(super) fn of_run(&self, project: &str, client: Client) -> Option<Arc<Command>> {
+        let command = self.all().remove(project);
+        command.filter(|command| command.journal.lock().has_run(client))
+    }
+
+    /// Returns the command to which a request for a container with these labels belongs, if that `is_meant`.
+    ///
+    /// Only its own client belongs to a command that has failed.
+    pub(super) fn find(
+        &self,
+        all_labels: Labels<'_>,
+        client: Client,
+        is_meant: impl Fn(&Journal) -> bool,
+    ) -> Option<Arc<Command>> {
+        let command = self.all().remove(all_labels.get(labels::PROJECT));
+        command.filter(|command| {
+            let journal = command.journal.lock();
+            !journal.is_superseded
+                && (journal.failure.is_none() || journal.shares_failure(client))
+                && is_meant(&journal)
+        })
     }
 
     /// Returns a new command for a project, and ends the earlier one.
     pub(super) fn begin(&self, project: &str) -> Arc<Command> {
-        let command = Command::new(
-            Arc::clone(&self.inventories),
-            project,
-            Journal::new(Arc::clone(&self.runs)),
-            Arc::default(),
-        );
+        let (inventories, journal) = (&self.inventories, Journal::new(Arc::clone(&self.runs)));
+        let command = Command::new(Arc::clone(inventories), project, journal, Arc::default());
+        let mut all = self.by_project.lock();
         // A container outside of a project has a command of its own.
         if !project.is_empty()
-            && let Some(earlier) = self
-                .by_project
-                .lock()
-                .insert(project.to_owned(), Arc::clone(&command))
+            && let Some(earlier) = all.insert(project.to_owned(), Arc::clone(&command))
         {
             earlier.journal.lock().is_over = true;
-            self.inventories
-                .site
-                .spawn(async move { undo::finish(&earlier).await });
+            let end = async move { undo::finish(&earlier).await };
+            inventories.site.spawn(end);
         }
         command
     }
@@ -88,8 +100,7 @@ impl Commands {
         {
             return Ok(None);
         }
-        let continues = |command: &Arc<Command>| {
-            let journal = command.journal.lock();
+        let continues = |journal: &Journal| {
             // What `compose stop` has stopped must not return with the undo of the next command.
             let follows_stop = journal.created.is_empty()
                 && !journal.calls.is_empty()
@@ -98,17 +109,13 @@ impl Commands {
             !(journal.is_past_creations() || follows_stop)
                 || (journal.failure.is_some() && journal.has_run(client) && journal.has_client())
         };
-        if !self
-            .find(all_labels, client)
-            .is_some_and(|command| continues(&command))
-        {
+        if self.find(all_labels, client, continues).is_none() {
             self.wait_for_release(project).await;
         }
         // Concurrent requests of one client must get the same command.
         let command = {
             let _lock = self.beginning.lock();
-            self.find(all_labels, client)
-                .filter(continues)
+            self.find(all_labels, client, continues)
                 .unwrap_or_else(|| self.begin(project))
         };
         command.begin_step(client).await.map(Some)
@@ -120,34 +127,34 @@ impl Commands {
         all_labels: Labels<'_>,
         client: Client,
     ) -> Result<Option<Step>> {
-        let is_current = |command: &Arc<Command>| {
-            let journal = command.journal.lock();
+        let is_current = |journal: &Journal| {
             journal.has_client()
                 && !all_labels.is_command()
                 && (journal.failure.is_none() || journal.has_run(client))
         };
-        match self.find(all_labels, client).filter(is_current) {
+        match self.find(all_labels, client, is_current) {
             Some(command) => command.begin_step(client).await.map(Some),
             None => Ok(None),
         }
     }
 
-    fn with_container(&self, reference: &str) -> Option<Arc<Command>> {
-        self.all().into_values().find(|command| {
-            let journal = command.journal.lock();
-            !journal.is_superseded && !journal.created.is_empty() && journal.has(reference)
+    /// Returns the command with a container, if that `is_meant`.
+    fn with_container(
+        &self,
+        reference: &str,
+        is_meant: impl Fn(&Journal) -> bool,
+    ) -> Option<Arc<Command>> {
+        self.select(|journal| {
+            !journal.is_superseded
+                && !journal.created.is_empty()
+                && journal.has(reference)
+                && is_meant(journal)
         })
-    }
-
-    /// Same as [`with_container`](Self::with_container), if the client is the command's own run of Compose.
-    fn of_run(&self, reference: &str, client: Client) -> Option<Arc<Command>> {
-        let command = self.with_container(reference);
-        command.filter(|command| command.journal.lock().has_run(client))
     }
 
     /// Fails if the command with a container has failed. Compose would otherwise only learn that the undo has removed that.
     pub(in crate::api) async fn check(&self, reference: &str, client: Client) -> Result<()> {
-        let command = self.of_run(reference, client);
+        let command = self.with_container(reference, |journal| journal.has_run(client));
         let failure = command
             .as_ref()
             .and_then(|own| own.journal.lock().failure.clone());
@@ -165,10 +172,11 @@ impl Commands {
         reference: &str,
         client: Client,
     ) -> Result<()> {
-        let is_deployed = |command: &Arc<Command>| command.journal.lock().is_detached(reference);
-        if let Some(command) = self.of_run(reference, client).filter(is_deployed) {
+        let is_deployed =
+            |journal: &Journal| journal.has_run(client) && journal.is_detached(reference);
+        if let Some(command) = self.with_container(reference, is_deployed) {
             let (_activity, deadline) = (command.begin_activity(), Instant::now() + UNDO_TIMEOUT);
-            while is_deployed(&command) && Instant::now() < deadline {
+            while command.journal.lock().is_detached(reference) && Instant::now() < deadline {
                 sleep(POLL_INTERVAL).await;
             }
         }
@@ -182,11 +190,9 @@ impl Commands {
         error: Error,
         client: Client,
     ) -> Error {
-        let is_affected = |command: &Arc<Command>| {
-            let journal = command.journal.lock();
-            journal.has_client() && journal.shares_failure(client)
-        };
-        match self.with_container(reference).filter(is_affected) {
+        let is_affected =
+            |journal: &Journal| journal.has_client() && journal.shares_failure(client);
+        match self.with_container(reference, is_affected) {
             Some(command) => command.fail(&error).await,
             None => error,
         }
@@ -199,10 +205,8 @@ impl Commands {
         error: Error,
         client: Client,
     ) -> Error {
-        let is_affected = |command: &Arc<Command>| {
-            command.journal.lock().has_client() && !all_labels.is_one_off()
-        };
-        match self.find(all_labels, client).filter(is_affected) {
+        let is_affected = |journal: &Journal| journal.has_client() && !all_labels.is_one_off();
+        match self.find(all_labels, client, is_affected) {
             Some(command) => command.fail(&error).await,
             None => error,
         }
@@ -210,50 +214,43 @@ impl Commands {
 
     /// Notes an inspection, as Compose gets it.
     pub(in crate::api) fn note_inspection(&self, shown: &Container, client: Client) {
-        if let Some(command) = self
-            .find(shown.labels(), client)
-            .filter(|_| !shown.labels().is_command())
+        let can_wait = |journal: &Journal| {
+            journal.has_run(client) && journal.has_client() && journal.failure.is_none()
+        };
+        if !shown.labels().is_command()
+            && let Some(command) = self.find(shown.labels(), client, can_wait)
         {
-            let (nodes, mut journal) = (self.inventories.site.nodes(), command.journal.lock());
-            if journal.has_run(client) && journal.has_client() && journal.failure.is_none() {
-                journal.note_inspection(
-                    &nodes,
-                    shown,
-                    !self.runs.follows(&command.project, client),
-                );
-            }
+            let can_wait_for_all = !self.runs.follows(&command.project, client);
+            let (nodes, mut journal) = (command.nodes(), command.journal.lock());
+            journal.note_inspection(&nodes, shown, can_wait_for_all);
         }
     }
 
     /// Notes a command in a container, which can be a `post_start` hook.
     pub(in crate::api) fn note_exec(&self, container: &Container, client: Client, id: &str) {
-        if let Some(command) = self.find(container.labels(), client) {
-            let mut journal = command.journal.lock();
-            if journal.has_run(client)
+        let has_started_it = |journal: &Journal| {
+            journal.has_run(client)
                 && journal.has_client()
                 && journal.requested.contains(container.key())
-            {
-                journal.hooks.insert(id.to_owned());
-            }
+        };
+        if let Some(command) = self.find(container.labels(), client, has_started_it) {
+            command.journal.lock().hooks.insert(id.to_owned());
         }
     }
 
+    fn with_hook(&self, exec: &str) -> Option<Arc<Command>> {
+        self.select(|journal| journal.hooks.contains(exec))
+    }
+
     pub(in crate::api) fn is_hook(&self, exec: &str) -> bool {
-        self.all()
-            .values()
-            .any(|command| command.journal.lock().hooks.contains(exec))
+        self.with_hook(exec).is_some()
     }
 
     /// Undoes the command whose `post_start` hook has failed.
     pub(in crate::api) async fn fail_hook(&self, exec: &str) {
-        let command = self
-            .all()
-            .into_values()
-            .find(|command| command.journal.lock().hooks.contains(exec));
-        if let Some(command) = command {
-            command
-                .fail(&Error::conflict("a post_start hook has failed"))
-                .await;
+        if let Some(command) = self.with_hook(exec) {
+            let error = Error::conflict("a post_start hook has failed");
+            command.fail(&error).await;
         }
     }
 
@@ -266,11 +263,7 @@ impl Commands {
 
     /// Ends the command of a run of Compose if its result is known. Returns whether the project has a command of that run.
     pub(in crate::api) async fn end_own(&self, project: &str, client: Client) -> bool {
-        let Some(command) = self
-            .all()
-            .remove(project)
-            .filter(|command| command.journal.lock().has_run(client))
-        else {
+        let Some(command) = self.of_run(project, client) else {
             return false;
         };
         self.wait(async move { command.settle().await }).await;

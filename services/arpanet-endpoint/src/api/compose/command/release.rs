@@ -19,22 +19,21 @@ impl Commands {
             self.wait(async move { undo::finish(&command).await }).await;
         }
         let is_unrecorded = |known: &&ContainerSummary| {
-            known.labels().get(labels::PROJECT) == project
-                && known.is_from_client()
-                && self
-                    .inventories
-                    .desired(&known.unit())
-                    .current()
-                    .is_none_or(|current| current.generation < known.placed_at())
+            let desired = self.inventories.desired(&known.unit());
+            desired
+                .current()
+                .is_none_or(|current| current.generation < known.placed_at())
         };
         let latest = nodes
             .containers()
+            .filter(|known| {
+                known.labels().get(labels::PROJECT) == project && known.is_from_client()
+            })
             .filter(is_unrecorded)
             .max_by_key(|known| known.placed_at());
         let deadline = Instant::now() + 2 * QUIET_TIME;
-        if let Some(caller) = latest
-            .and_then(|known| Caller::of(known.labels()))
-            .filter(|caller| caller.node != site.local.node)
+        if let Some(caller) = latest.and_then(|known| Caller::of(known.labels()))
+            && caller.node != site.local.node
         {
             while Instant::now() < deadline && !site.has_ended(&caller).await {
                 sleep(POLL_INTERVAL).await;

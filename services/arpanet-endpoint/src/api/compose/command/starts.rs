@@ -3,16 +3,17 @@
 //! Compose starts no dependent service before that response, and version 5.5 no other container at all. The successor can need one of them
 //! to become ready. So a deploy that is in the way is *detached*: its start returns early, and the command's last start has its result.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::application::ServingState;
 use arpanet_core::label;
+use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::journal::{Created, Journal, Part, Progress};
+use super::journal::{Journal, Part, Progress, restarts_with};
+use super::orphans::HeldReplica;
 use super::{Command, Commands, POLL_INTERVAL, takeover};
 use crate::api::compose::Client;
 use crate::docker::{Container, ContainerId, Status, labels};
@@ -41,10 +42,7 @@ pub(in crate::api) async fn start(
     let former = addresses::for_first_start(container);
     let is_deploy = container.place() == Place::Next || container.workload().has_derived();
     let takes_over = all_labels.has(labels::REPLACES) && container.status() == Status::Created;
-    let command = match commands
-        .find(all_labels, client)
-        .filter(|_| !all_labels.is_one_off())
-    {
+    let command = match commands.find(all_labels, client, |_| !all_labels.is_one_off()) {
         Some(command) => command,
         None if is_deploy || takes_over => commands.begin(all_labels.get(labels::PROJECT)),
         None => return live.start(&former, parameters).await,
@@ -55,8 +53,7 @@ pub(in crate::api) async fn start(
     if all_labels.is_hook() {
         let started = live.start(&former, parameters).await;
         if started.is_ok() {
-            let key = container.key().to_owned();
-            command.journal.lock().started.insert(key);
+            command.journal.lock().note_started(container);
         }
         command.follow_hook(engine, container.id(), started.clone().err());
         return started;
@@ -71,11 +68,7 @@ pub(in crate::api) async fn start(
                 return Err(command.explain(container, error).await);
             }
         };
-        command
-            .journal
-            .lock()
-            .started
-            .insert(container.key().to_owned());
+        command.journal.lock().note_started(container);
         super::undo::give_up_data(&command, container).await;
         if !is_deploy && change == Change::Made {
             command.begin_trial(engine, container);
@@ -100,32 +93,23 @@ async fn start_early(inventories: &Inventories, engine: &Engine, successor: &Con
     }
     let live = Inspected::new(inventories, engine, successor);
     let former = addresses::for_first_start(successor);
-    !successor
-        .generation()
-        .unwrap_or_default()
-        .order
-        .stops_first()
-        && live.start(&former, &Parameters::default()).await.is_ok()
+    let order = successor.generation().unwrap_or_default().order;
+    !order.stops_first() && live.start(&former, &Parameters::default()).await.is_ok()
 }
 
 impl Command {
     /// Returns the error for a failed start. That of a sidecar rolls its owner back, which can also be the cause.
     async fn explain(&self, container: &Container, error: Error) -> Error {
+        let key = container.key();
         let is_awaited = |journal: &Journal| {
             let mut services = journal.deploys.values().map(|(service, _)| service);
-            services.any(|service| {
-                journal
-                    .sidecars_of(service)
-                    .any(|own| own.key() == container.key())
-            })
+            services.any(|service| journal.sidecars_of(service).any(|own| own.key() == key))
         };
         if error.is_unavailable() || !is_awaited(&self.journal.lock()) {
             return error;
         }
-        self.journal
-            .lock()
-            .refused
-            .insert(container.key().to_owned(), error.to_string());
+        let cause = error.to_string();
+        self.journal.lock().refused.insert(key.to_owned(), cause);
         while is_awaited(&self.journal.lock()) {
             sleep(POLL_INTERVAL).await;
         }
@@ -146,7 +130,7 @@ impl Command {
             .is_some_and(|old| old.is_aside && old.part.owner.is_none());
         let is_monitored = container.labels().is_set(label::UPDATE_MONITOR)
             && container.status() == Status::Created;
-        let part = Part::of(&self.inventories.site.nodes(), engine.node, container);
+        let part = Part::of(&self.nodes(), engine.node, container);
         let takes_over = journal.takes_over(&part);
         if !(can_return || takes_over || is_monitored) || journal.jobs().contains(&*service) {
             return;
@@ -204,28 +188,13 @@ impl Command {
 
     /// Adds the sidecars of a successor that an interrupted command has created, and that this one will start.
     async fn adopt_dependents(&self, successor: &Container) {
-        let (nodes, own) = (self.inventories.site.nodes(), successor.labels());
-        let is_waiting = |known: &&ContainerSummary| {
-            let mut dependencies = known.labels().dependencies();
-            known.labels().get(labels::PROJECT) == own.get(labels::PROJECT)
-                && dependencies
-                    .any(|other| other.restarts && other.service == own.get(labels::SERVICE))
+        let is_waiting = |known: &ContainerSummary| {
+            restarts_with(known.labels(), successor.labels())
                 && [ServingState::Created, ServingState::Crashed].contains(&known.state())
                 && !self.journal.lock().has(&known.id)
         };
-        for node in nodes.iter() {
-            for known in Vec::from_iter(node.containers().filter(is_waiting)) {
-                if let Some(engine) = &node.engine
-                    && let Ok(inspected) = engine.inspect(&known.id).await
-                    && !inspected.labels().is_command()
-                {
-                    let part = Part::of(&nodes, node.address, &inspected);
-                    self.journal.lock().created.push(Created {
-                        part,
-                        predecessor: None,
-                    });
-                }
-            }
+        for (part, _) in self.inspect_all(is_waiting).await {
+            self.journal.lock().created.push(part);
         }
     }
 
@@ -235,49 +204,33 @@ impl Command {
         let service = container.labels().get(labels::SERVICE);
         let (since, has_sidecars) = {
             let mut journal = self.journal.lock();
-            journal
-                .deploys
-                .insert(key.to_owned(), (service.to_owned(), Progress::Awaited));
-            let has_sidecars = journal.sidecars_of(service).next().is_some();
-            (
-                *journal.first_deploy.get_or_insert_with(Instant::now),
-                has_sidecars,
-            )
+            let deploy = (service.to_owned(), Progress::Awaited);
+            journal.deploys.insert(key.to_owned(), deploy);
+            let since = *journal.first_deploy.get_or_insert_with(Instant::now);
+            (since, journal.sidecars_of(service).next().is_some())
         };
         let waits_for_sidecars = has_sidecars
             && container.place() == Place::Next
             && start_early(inventories, engine, container).await;
-        let (sender, receiver) = oneshot::channel();
-        let task = Box::pin(Arc::clone(self).run_deploy(
-            engine.clone(),
-            container.clone(),
-            waits_for_sidecars,
-        ));
-        inventories
-            .site
-            .spawn(async move { drop(sender.send(task.await)) });
-        let mut result = pin!(async {
-            receiver
-                .await
-                .unwrap_or_else(|_| Err(Error::unavailable("the agent is stopping")))
-        });
+        let (sender, mut receiver) = oneshot::channel();
+        let task =
+            Arc::clone(self).run_deploy(engine.clone(), container.clone(), waits_for_sidecars);
+        let task = Box::pin(task).map(|result| sender.send(result));
+        inventories.site.spawn(task);
         loop {
             let is_due = waits_for_sidecars || since.elapsed() >= PATIENCE;
-            let is_in_the_way = || {
-                self.journal
-                    .lock()
-                    .is_in_the_way(&inventories.site.nodes(), container.labels())
-            };
+            let is_in_the_way =
+                |journal: &Journal| journal.is_in_the_way(&self.nodes(), container.labels());
             if is_due
-                && is_in_the_way()
+                && is_in_the_way(&self.journal.lock())
                 && (waits_for_sidecars || start_early(inventories, engine, container).await)
                 && let Some((_, progress)) = self.journal.lock().deploys.get_mut(key)
             {
                 *progress = Progress::Detached;
                 return Ok(());
             }
-            if let Ok(result) = timeout(POLL_INTERVAL, &mut result).await {
-                return result;
+            if let Ok(result) = timeout(POLL_INTERVAL, &mut receiver).await {
+                return result.unwrap_or_else(|_| Err(Error::unavailable("the agent is stopping")));
             }
         }
     }
@@ -296,21 +249,16 @@ impl Command {
                         false => Ok(()),
                     }
                 };
-                groups::deploy(
-                    Arc::clone(&self.inventories),
-                    engine.node,
-                    container.clone(),
-                    precondition,
-                )
-                .await
+                let inventories = Arc::clone(&self.inventories);
+                groups::deploy(inventories, engine.node, container.clone(), precondition).await
             }
             _ => workloads::complete(&engine, container.id()).await,
         };
         let mut journal = self.journal.lock();
         // The owner of a postponed sidecar waits for this.
-        journal
-            .started
-            .extend(result.is_ok().then(|| container.key().to_owned()));
+        if result.is_ok() {
+            journal.note_started(&container);
+        }
         if let Some((service, progress)) = journal.deploys.remove(container.key())
             && let Err(error) = &result
         {
@@ -330,33 +278,22 @@ impl Command {
     /// Waits until the new sidecars of a running successor are ready, because it is not complete without them.
     async fn wait_for_sidecars(&self, engine: &Engine, successor: &Container) -> Verdict {
         let service = successor.labels().get(labels::SERVICE);
-        let site = &self.inventories.site;
         let all = Vec::from_iter(self.journal.lock().sidecars_of(service).cloned());
-        let mut verdict = Ok(());
         for sidecar in &all {
-            verdict = self
-                .wait_for_sidecar(sidecar)
-                .await
-                .map_err(|cause| sidecars::blame(&sidecar.replica, &cause));
-            if verdict.is_err() {
-                break;
+            if let Err(cause) = self.wait_for_sidecar(sidecar).await {
+                // A sidecar can fail with its owner. The launch then finds that cause.
+                let (nodes, id) = (self.nodes(), successor.id());
+                let is_next = nodes
+                    .container(id)
+                    .is_some_and(|(_, known)| known.place() == Place::Next);
+                let has_defect = |own: Container| Defect::of(&own, false).is_some();
+                return match is_next && !engine.inspect(id).await.is_ok_and(has_defect) {
+                    true => Err(sidecars::blame(&sidecar.replica, &cause)),
+                    false => Ok(()),
+                };
             }
         }
-        // A sidecar can fail with its owner. The launch then finds that cause.
-        let has_defect = async || {
-            engine
-                .inspect(successor.id())
-                .await
-                .is_ok_and(|own| Defect::of(&own, false).is_some())
-        };
-        let is_next = site
-            .nodes()
-            .container(successor.id())
-            .is_some_and(|(_, known)| known.place() == Place::Next);
-        match verdict.is_err() && is_next && !has_defect().await {
-            true => verdict,
-            false => Ok(()),
-        }
+        Ok(())
     }
 
     async fn wait_for_sidecar(&self, sidecar: &Part) -> Verdict {
@@ -379,12 +316,10 @@ impl Command {
         // One that has not run before can be a job that only prepares the namespaces.
         let needs_verdict = {
             let mut journal = self.journal.lock();
-            let mut orphans = journal
-                .held
-                .iter()
-                .filter(|held| held.inspected.is_running());
+            let is_running_sidecar =
+                |held: &HeldReplica| held.inspected.is_running() && held.part.owner.is_some();
             (journal.stopped.contains_key(&sidecar.replica)
-                || orphans.any(|held| held.part.owner.is_some()))
+                || journal.held.iter().any(is_running_sidecar))
                 && journal.verified.insert(key.to_owned())
         };
         match site.nodes().engine(sidecar.node).filter(|_| needs_verdict) {
@@ -404,7 +339,7 @@ impl Command {
                 if let Some(failure) = journal.failure.clone() {
                     return Err(failure);
                 } else if deploys.all(|(_, progress)| *progress == Progress::Awaited)
-                    || !journal.waiting(&self.inventories.site.nodes()).is_empty()
+                    || !journal.waiting(&self.nodes()).is_empty()
                 {
                     return Ok(());
                 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use arpanet_core::label;
 use futures_util::future::{join_all, try_join_all};
 
-use super::journal::{Created, Part, is_broken};
+use super::journal::{Part, is_broken};
 use super::orphans::{self, HeldReplica};
 use super::{Command, undo};
 use crate::decisions::overlap::{Footprint, requested_order};
@@ -53,11 +53,8 @@ impl HeldReplica {
     }
 
     fn shares_port(&self, other: Labels<'_>) -> bool {
-        !self
-            .part
-            .labels()
-            .all_ports()
-            .is_disjoint(&other.all_ports())
+        let ports = self.part.labels().all_ports();
+        !ports.is_disjoint(&other.all_ports())
     }
 }
 
@@ -95,23 +92,22 @@ pub(super) fn failure(new: &Container, cause: &str) -> Error {
 
 impl Command {
     fn orphans(&self) -> Vec<HeldReplica> {
-        let journal = self.journal.lock();
-        Vec::from_iter(journal.held.iter().filter(|held| held.is_removed).cloned())
+        self.journal.lock().orphans().cloned().collect()
     }
 
     /// Whether a service has neither a revision nor a running container.
     pub(super) fn is_new(&self, service: &ServiceId) -> bool {
-        let nodes = self.inventories.site.nodes();
+        let nodes = self.nodes();
         self.inventories.desired(service).current().is_none()
             && !(nodes.containers()).any(|known| known.is_running && known.is_in_unit(service))
     }
 
     /// Inspects the selected containers of the project on reachable nodes.
-    async fn inspect_all(
+    pub(super) async fn inspect_all(
         &self,
         is_selected: impl Fn(&ContainerSummary) -> bool,
     ) -> Vec<(Part, Container)> {
-        let (nodes, mut found) = (self.inventories.site.nodes(), Vec::new());
+        let (nodes, mut found) = (self.nodes(), Vec::new());
         for (node, known) in Vec::from_iter(nodes.containers_with_nodes()) {
             if known.labels().get(labels::PROJECT) == self.project
                 && known.managed_service().is_some()
@@ -127,7 +123,7 @@ impl Command {
 
     /// Adds the orphans that a container from an earlier command replaces, as after `compose create` or an interruption.
     pub(super) async fn adopt_orphans(&self, new: &(dyn AnyContainer + Sync)) {
-        let (nodes, orphans) = (self.inventories.site.nodes(), self.orphans());
+        let orphans = self.orphans();
         let is_missing = |known: &ContainerSummary| {
             new.takes_over_from(known)
                 && known.place() == Place::Current
@@ -136,7 +132,7 @@ impl Command {
         for (part, inspected) in self.inspect_all(is_missing).await {
             let held = &mut self.journal.lock().held;
             held.retain(|other| other.part.id != part.id);
-            held.push(HeldReplica::orphan(&nodes, part.node, inspected));
+            held.push(HeldReplica::orphan(part, inspected));
         }
         self.journal.lock().new_services.insert(new.unit());
     }
@@ -149,28 +145,22 @@ impl Command {
                 (known.takes_over_from(&orphan.inspected) && known.is_unstarted())
                     || (orphan.shares_port(known.labels()) && self.is_new(&known.unit()))
             };
-            orphans.iter().any(is_replaced)
-                && orphans
-                    .iter()
-                    .all(|held| held.inspected.unit() != known.unit())
+            let is_own = |orphan: &HeldReplica| orphan.inspected.unit() == known.unit();
+            orphans.iter().any(is_replaced) && !orphans.iter().any(is_own)
         };
         for (part, inspected) in self.inspect_all(is_waiting).await {
             let mut journal = self.journal.lock();
             journal.new_services.insert(inspected.unit());
             if journal.successor_of(&part).is_none() {
-                let predecessor = None;
-                journal.created.push(Created { part, predecessor });
+                journal.created.push(part);
             }
         }
     }
 
     /// Whether an orphan is the single replica of a service without clients. It can be a scheduler, which must run only once.
     async fn can_be_scheduler(&self, orphan: &HeldReplica) -> bool {
-        let (nodes, part) = (self.inventories.site.nodes(), &orphan.part);
-        self.inventories
-            .replicas_of(&nodes, &orphan.inspected.unit())
-            .len()
-            == 1
+        let (nodes, part, service) = (self.nodes(), &orphan.part, orphan.inspected.unit());
+        self.inventories.replicas_of(&nodes, &service).len() == 1
             && part.owner.is_none()
             && requested_order(part.labels()).is_none()
             && !is_public(part.labels())
@@ -179,19 +169,14 @@ impl Command {
 
     /// Stops the orphans that must not run beside a container which is about to start.
     pub(super) async fn make_room(&self, new: &Container) -> Result<()> {
-        let (nodes, own) = (self.inventories.site.nodes(), new.labels());
+        let (nodes, own) = (self.nodes(), new.labels());
         if own.has(labels::REPLACES) && new.status() == Status::Created {
             self.adopt_orphans(new).await;
             self.adopt_new_services().await;
         }
-        let (is_job, is_new) = {
-            let journal = self.journal.lock();
-            let is_job = own.is_hook() || journal.jobs().contains(own.get(labels::SERVICE));
-            (
-                is_job,
-                !is_job && journal.new_services.contains(&new.unit()),
-            )
-        };
+        let service = own.get(labels::SERVICE);
+        let is_job = own.is_hook() || self.journal.lock().jobs().contains(service);
+        let is_new = !is_job && self.journal.lock().new_services.contains(&new.unit());
         let (orphans, starts_first, mut due) =
             (self.orphans(), is_public_successor(own), Vec::new());
         for orphan in &orphans {
@@ -217,10 +202,8 @@ impl Command {
         }
         let stops = due.into_iter().map(|orphan| async {
             orphan.stop(&self.inventories).await?;
-            let _ = nodes
-                .live_engine(orphan.part.node)?
-                .keep(&orphan.part.id)
-                .await;
+            let engine = nodes.live_engine(orphan.part.node)?;
+            let _ = engine.keep(&orphan.part.id).await;
             Result::Ok(())
         });
         try_join_all(Vec::from_iter(stops)).await.map(drop)
@@ -228,12 +211,9 @@ impl Command {
 
     /// Returns whether `--wait` would accept all new containers now. Fails if a container of a new service is broken.
     async fn check_created(&self) -> Result<bool> {
-        let (nodes, created) = (
-            self.inventories.site.nodes(),
-            self.journal.lock().created.clone(),
-        );
+        let (nodes, created) = (self.nodes(), self.journal.lock().created.clone());
         let mut are_ready = true;
-        for Created { part, .. } in &created {
+        for part in &created {
             let Some((engine, new)) = undo::find(&nodes, part).await? else {
                 continue;
             };
@@ -255,7 +235,7 @@ impl Command {
             let journal = self.journal.lock();
             !journal.held.is_empty()
                 && journal.requested.is_subset(&journal.started)
-                && journal.has_started_all(&self.inventories.site.nodes())
+                && journal.has_started_all(&self.nodes())
         };
         if is_last && self.check_created().await? {
             let activity = self.begin_activity();
@@ -274,10 +254,8 @@ impl Command {
         }
         // A sidecar is needed until the last request of its owner has ended.
         let owners = orphans.iter().filter(|orphan| orphan.part.owner.is_none());
-        join_all(Vec::from_iter(
-            owners.map(|orphan| orphan.stop(&self.inventories)),
-        ))
-        .await;
+        let stops = owners.map(|orphan| orphan.stop(&self.inventories));
+        join_all(Vec::from_iter(stops)).await;
         let checked = self.check_created().await;
         checked.inspect_err(|error| self.journal.lock().note_failure(error))?;
         self.journal.lock().held.clear();
@@ -285,14 +263,10 @@ impl Command {
             orphans::remove(&self.inventories, &orphan.part).await?;
         }
         // The user can have returned to the earlier file after an interruption.
-        for (part, inspected) in self
-            .inspect_all(|known| known.name.ends_with(orphans::SUFFIX))
-            .await
-        {
-            let nodes = self.inventories.site.nodes();
-            HeldReplica::orphan(&nodes, part.node, inspected)
-                .restore_name(&nodes)
-                .await?;
+        let is_renamed = |known: &ContainerSummary| known.name.ends_with(orphans::SUFFIX);
+        for (part, inspected) in self.inspect_all(is_renamed).await {
+            let orphan = HeldReplica::orphan(part, inspected);
+            orphan.restore_name(&self.nodes()).await?;
         }
         Ok(())
     }
@@ -314,7 +288,7 @@ impl Command {
 
     /// Whether a container of a new service is a working server that obstructs no orphan. Services that keep their new version might need it.
     async fn can_stay(&self, part: &Part, orphans: &[HeldReplica]) -> bool {
-        let nodes = self.inventories.site.nodes();
+        let nodes = self.nodes();
         let is_obstructed = |orphan: &HeldReplica| {
             orphan.is_exclusive()
                 || orphan.shares_port(part.labels())
@@ -331,46 +305,33 @@ impl Command {
 
     /// Starts the orphans again, and removes the new services. Returns false if an orphan with data must wait for the end of a job.
     pub(super) async fn undo_takeover(&self, has_job: bool) -> Result<bool> {
-        let (inventories, nodes) = (&self.inventories, self.inventories.site.nodes());
+        let (inventories, nodes) = (&self.inventories, self.nodes());
         let mut orphans = self.orphans();
         // Another command can have stopped or removed them.
         orphans.retain(|held| {
-            inventories
-                .desired(&held.inspected.unit())
-                .should_run(held.inspected.number())
+            let desired = inventories.desired(&held.inspected.unit());
+            desired.should_run(held.inspected.number())
         });
         orphans.sort_by_key(|held| held.part.owner.is_some());
         let mut surplus = {
             let journal = self.journal.lock();
             // `compose start` can follow `compose create`.
-            let is_postponed = journal.is_interrupted
-                && journal.requested.is_empty()
-                && journal.started.is_empty();
-            let created = journal.created.iter().rev().map(|new| &new.part);
-            Vec::from_iter(
-                created
-                    .filter(|part| journal.takes_over(part) && !is_postponed)
-                    .cloned(),
-            )
+            let is_postponed = journal.is_interrupted && !journal.has_started_any();
+            let is_surplus = |part: &&Part| journal.takes_over(part) && !is_postponed;
+            Vec::from_iter(journal.created.iter().rev().filter(is_surplus).cloned())
         };
-        let is_outdated = |orphan: &mut HeldReplica| {
-            surplus
-                .iter()
-                .any(|part| self.has_used_data(&nodes, part, orphan))
-        };
+        let has_used_data =
+            |part: &Part, orphan: &HeldReplica| self.has_used_data(&nodes, part, orphan);
+        let is_outdated =
+            |orphan: &mut HeldReplica| surplus.iter().any(|part| has_used_data(part, orphan));
         for orphan in Vec::from_iter(orphans.extract_if(.., is_outdated)) {
-            surplus.retain(|part| !self.has_used_data(&nodes, part, &orphan));
-            match orphan.part.settings.outlasts_stop() {
-                true => orphans::remove(inventories, &orphan.part).await?,
-                false => {
-                    inventories
-                        .store_run_state(
-                            &orphan.inspected,
-                            RunState::Stopped(0),
-                            Deferred::default(),
-                        )
-                        .await?
-                }
+            surplus.retain(|part| !has_used_data(part, &orphan));
+            if orphan.part.settings.outlasts_stop() {
+                orphans::remove(inventories, &orphan.part).await?;
+            } else {
+                inventories
+                    .store_run_state(&orphan.inspected, RunState::Stopped(0), Deferred::default())
+                    .await?;
             }
         }
         let must_wait = |held: &HeldReplica| has_job && !held.exclusive_data().is_empty();
@@ -399,12 +360,11 @@ impl Command {
     }
 
     async fn restore_orphan(&self, orphan: &HeldReplica) -> Result<()> {
-        let nodes = self.inventories.site.nodes();
+        let nodes = self.nodes();
         orphan.restore_name(&nodes).await?;
+        let known = orphan.part.summary(&nodes);
         let was_stopped = orphan.inspected.is_running()
-            || nodes
-                .container(&orphan.part.id)
-                .is_some_and(|(_, known)| known.is_stopped_by_command());
+            || known.is_some_and(ContainerSummary::is_stopped_by_command);
         if let Some((engine, current)) = undo::find(&nodes, &orphan.part).await?
             && (was_stopped && !current.is_running())
         {

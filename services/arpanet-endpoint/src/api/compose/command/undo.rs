@@ -12,7 +12,7 @@ use arpanet_core::application::ServingState;
 use futures_util::future::join_all;
 
 use super::Command;
-use super::journal::{Created, Journal, Part, Stopped, is_broken};
+use super::journal::{Journal, Owner, Part, Stopped, is_broken};
 use crate::decisions::overlap::name_obstacle;
 use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerNameBuf, Status, labels};
 use crate::error::{Fault, Optional, Result};
@@ -25,7 +25,7 @@ use crate::transport::{Engine, Nodes, Parameters, RemovalOptions};
 
 /// Ends a command. A second call does nothing.
 pub(super) async fn finish(command: &Command) {
-    let nodes = command.inventories.site.nodes();
+    let nodes = command.nodes();
     if command.journal.lock().can_remove_orphans(&nodes)
         && Box::pin(command.complete_takeover()).await.is_err()
     {
@@ -35,15 +35,10 @@ pub(super) async fn finish(command: &Command) {
     if std::mem::replace(&mut command.journal.lock().is_finished, true) {
         return;
     }
-    let outcome = command
-        .journal
-        .lock()
-        .outcome(&command.inventories.site.nodes());
+    let outcome = command.journal.lock().outcome(&command.nodes());
     let stopped = std::mem::take(&mut command.journal.lock().stopped);
-    join_all(Vec::from_iter(
-        stopped.values().map(|own| discard(command, own)),
-    ))
-    .await;
+    let removals = stopped.values().map(|own| discard(command, own));
+    join_all(Vec::from_iter(removals)).await;
     super::release::store(command, outcome).await;
     let mut journal = command.journal.lock();
     journal.is_over = true;
@@ -55,13 +50,14 @@ pub(super) async fn finish(command: &Command) {
 pub(super) async fn give_up_data(command: &Command, started: &Container) {
     let predecessor = {
         let stopped = &mut command.journal.lock().stopped;
-        let has_data = |own: &Stopped| own.is_aside && !may_return(own, started);
-        stopped
-            .get(started.name())
-            .is_some_and(has_data)
-            .then(|| stopped.remove(started.name()))
+        match stopped.get(started.name()) {
+            Some(own) if own.is_aside && !may_return(own, started) => {
+                stopped.remove(started.name())
+            }
+            _ => None,
+        }
     };
-    if let Some(predecessor) = predecessor.flatten() {
+    if let Some(predecessor) = predecessor {
         discard(command, &predecessor).await;
     }
 }
@@ -73,14 +69,12 @@ fn may_return(stopped: &Stopped, successor: &Container) -> bool {
 
 /// If this fails, the container's node removes it later.
 async fn discard(command: &Command, stopped: &Stopped) {
-    let nodes = command.inventories.site.nodes();
-    if let Some(engine) = nodes.engine(stopped.part.node).filter(|_| stopped.is_aside) {
+    let (nodes, part) = (command.nodes(), &stopped.part);
+    if let Some(engine) = nodes.engine(part.node).filter(|_| stopped.is_aside) {
         if stopped.is_resumed {
-            let _ = engine.stop(&stopped.part.id).await;
+            let _ = engine.stop(&part.id).await;
         }
-        let _ = engine
-            .remove(&stopped.part.id, RemovalOptions::FORCED)
-            .await;
+        let _ = engine.remove(&part.id, RemovalOptions::FORCED).await;
     }
 }
 
@@ -91,23 +85,19 @@ pub(super) async fn undo(command: &Command) {
         return;
     }
     let _turn = command.turn.write().await;
-    let nodes = command.inventories.site.nodes();
-    let (mut parts, has_job) = {
+    let nodes = command.nodes();
+    let (mut replicas, has_job) = {
         let mut journal = command.journal.lock();
         if journal.is_over || !std::mem::take(&mut journal.needs_undo) {
             return;
         }
-        let created = journal
-            .created
-            .iter()
-            .map(|new| (new.part.replica.clone(), Some(new.part.clone())));
-        let dependents = journal
-            .stopped_dependents()
-            .map(|part| (part.replica.clone(), None));
-        (
-            Vec::from_iter(created.chain(dependents)),
-            has_running_job(&journal, &nodes),
-        )
+        let mut replicas = Vec::new();
+        for new in &journal.created {
+            replicas.push((new.replica.clone(), Some(new.clone())));
+        }
+        let dependents = journal.stopped_dependents();
+        replicas.extend(dependents.map(|part| (part.replica.clone(), None)));
+        (replicas, has_running_job(&journal, &nodes))
     };
     let mut delayed = BTreeSet::new();
     match Box::pin(command.undo_takeover(has_job)).await {
@@ -118,30 +108,16 @@ pub(super) async fn undo(command: &Command) {
     }
     // A container can still be in its grace period, which must not delay the others.
     let is_stopping = |replica: &ContainerNameBuf| {
-        let stopped = command
-            .journal
-            .lock()
-            .stopped
-            .get(replica)
-            .filter(|own| !own.is_resumed)
-            .map(|own| own.part.id.clone());
-        stopped.is_some_and(|id| {
-            nodes
-                .container(&id)
-                .is_some_and(|(_, known)| known.is_running)
-        })
+        let journal = command.journal.lock();
+        let stopped = journal.stopped.get(replica).filter(|own| !own.is_resumed);
+        let known = stopped.and_then(|own| own.part.summary(&nodes));
+        known.is_some_and(|known| known.is_running)
     };
-    parts.sort_by_cached_key(|(replica, _)| is_stopping(replica));
-    for (replica, successor) in parts {
+    replicas.sort_by_cached_key(|(replica, _)| is_stopping(replica));
+    for (replica, successor) in replicas {
         let stopped = command.journal.lock().stopped.get(&replica).cloned();
-        let must_wait = |own: &Stopped| {
-            (own.has_data && has_job)
-                || own
-                    .part
-                    .owner
-                    .as_ref()
-                    .is_some_and(|owner| delayed.contains(&owner.replica))
-        };
+        let is_delayed = |owner: &Owner| delayed.contains(&owner.replica);
+        let must_wait = |own: &Stopped| (own.has_data && has_job) || own.part.has_owner(is_delayed);
         let result = match (&stopped, &successor) {
             (Some(stopped), _) if must_wait(stopped) => {
                 delayed.insert(replica);
@@ -161,7 +137,7 @@ pub(super) async fn undo(command: &Command) {
 /// Whether a container runs for whose end a new one waits, or the container of a hook.
 fn has_running_job(journal: &Journal, nodes: &Nodes) -> bool {
     let (jobs, first) = (journal.jobs(), journal.created.first());
-    let project = first.map_or("", |new| new.part.labels().get(labels::PROJECT));
+    let project = first.map_or("", |new| new.labels().get(labels::PROJECT));
     // A job that this command has just started can still be shown as created, because the inventory waits for its event.
     let is_starting = |known: &ContainerSummary| {
         known.state() == ServingState::Created && journal.started.contains(known.key())
@@ -179,25 +155,21 @@ fn has_running_job(journal: &Journal, nodes: &Nodes) -> bool {
 /// Inspects a container by its key, because a prune can have changed its id.
 pub(super) async fn find(nodes: &Nodes, part: &Part) -> Result<Option<(Engine, Container)>> {
     let engine = nodes.live_engine(part.node)?;
-    let id = engine
-        .restore(part.key())
-        .await
-        .unwrap_or_else(|| part.id.clone());
-    let inspected = engine.inspect(&id).await.unless(Fault::NotFound)?;
+    let restored = engine.restore(part.key()).await;
+    let id = restored.as_ref().unwrap_or(&part.id);
+    let inspected = engine.inspect(id).await.unless(Fault::NotFound)?;
     Ok(inspected.map(|container| (engine.clone(), container)))
 }
 
 /// Starts a container again, unless its successor stays.
 async fn restore(command: &Command, stopped: &Stopped, successor: Option<&Part>) -> Result<()> {
-    let (nodes, old) = (command.inventories.site.nodes(), &stopped.part);
+    let (nodes, old) = (command.nodes(), &stopped.part);
     if is_stopped_by_other(command, old) || is_deployed_by_other(command, old, successor) {
         return Ok(());
     }
     let is_lost = |new: &&Part| {
-        nodes.engine(new.node).is_none()
-            && nodes
-                .container(&new.id)
-                .is_some_and(|(_, known)| known.is_unstarted())
+        let known = new.summary(&nodes);
+        nodes.engine(new.node).is_none() && known.is_some_and(ContainerSummary::is_unstarted)
     };
     let lost = successor.filter(is_lost).filter(|_| !stopped.has_data);
     let found = match (successor, lost) {
@@ -231,10 +203,8 @@ async fn restore(command: &Command, stopped: &Stopped, successor: Option<&Part>)
         engine.announce_container(new.id()).await?;
     }
     if let Some(new) = lost {
-        command
-            .inventories
-            .remove_later(Removal::new(new.node, new.key()))
-            .await?;
+        let removal = Removal::new(new.node, new.key());
+        command.inventories.remove_later(removal).await?;
     }
     if stopped.is_aside {
         engine.ask(Reinstate::with(&old.id, &old.replica)).await?;
@@ -242,49 +212,41 @@ async fn restore(command: &Command, stopped: &Stopped, successor: Option<&Part>)
         // The client has not waited for the end of its stop.
         engine.stop(&old.id).await?;
     }
-    {
-        let mut journal = command.journal.lock();
-        journal.stopped.remove(&old.replica);
-        let has_run = found
-            .as_ref()
-            .is_some_and(|(_, new)| new.status() != Status::Created);
-        journal
-            .failed
-            .extend(has_run.then(|| old.service().to_owned()));
-    }
+    command.journal.lock().stopped.remove(&old.replica);
     let mut former = Vec::new();
     if let Some((engine, new)) = &found {
+        if new.status() != Status::Created {
+            let service = old.service().to_owned();
+            command.journal.lock().failed.insert(service);
+        }
         former = addresses::of_label(new.labels());
         if !postpone(command, engine, new, old).await? {
             engine.remove(new.id(), RemovalOptions::FORCED).await?;
         }
     }
-    let id = rejoin(command, old)
-        .await?
-        .unwrap_or_else(|| old.id.clone());
-    start(command, engine, &id, &former).await
+    let id = rejoin(command, old).await?;
+    start(command, engine, id.as_ref().unwrap_or(&old.id), &former).await
 }
 
 /// Whether another command has stopped a replica since, so that it must stay down.
 fn is_stopped_by_other(command: &Command, old: &Part) -> bool {
-    let desired = command
-        .inventories
-        .desired(&ServiceId::in_project(&command.project, old.service()));
-    let journal = command.journal.lock();
+    let service = ServiceId::in_project(&command.project, old.service());
+    let (desired, journal) = (
+        command.inventories.desired(&service),
+        command.journal.lock(),
+    );
     let mut callers = journal
         .created
         .iter()
-        .filter_map(|new| Caller::of(new.part.labels()));
-    let state = old
-        .labels()
-        .parse(labels::NUMBER)
-        .and_then(|number| desired.run_state(number));
+        .filter_map(|new| Caller::of(new.labels()));
+    let number = old.labels().parse(labels::NUMBER);
+    let state = number.and_then(|number| desired.run_state(number));
     matches!(state, Some(RunState::Stopped(digest)) if callers.all(|caller| caller.digest() != digest))
 }
 
 /// Whether a later command has given a replica another container, or has started its successor.
 fn is_deployed_by_other(command: &Command, old: &Part, successor: Option<&Part>) -> bool {
-    let (nodes, journal) = (command.inventories.site.nodes(), command.journal.lock());
+    let (nodes, journal) = (command.nodes(), command.journal.lock());
     let is_own_start = |key| journal.requested.contains(key) || journal.started.contains(key);
     let mut others = nodes
         .containers()
@@ -297,72 +259,58 @@ fn is_deployed_by_other(command: &Command, old: &Part, successor: Option<&Part>)
 
 /// Lets an inspected successor wait for a later start, if the command was interrupted. Returns whether it does.
 async fn postpone(command: &Command, engine: &Engine, new: &Container, old: &Part) -> Result<bool> {
-    let nodes = command.inventories.site.nodes();
+    let nodes = command.nodes();
     let can_wait = new.status() == Status::Created
         && name_obstacle(&old.replica).is_none()
         && nodes.all_have(Capability::DESIRED_STATE);
-    if !(can_wait && command.journal.lock().is_interrupted) || new.generation().is_some() {
-        return Ok(can_wait
-            && new.place() != Place::Current
-            && command.journal.lock().is_interrupted);
+    if !(can_wait && command.journal.lock().is_interrupted) {
+        return Ok(false);
+    } else if new.generation().is_some() {
+        return Ok(new.place() != Place::Current);
     }
     // Its owner can have been postponed, and then has another id.
-    let is_owner = |other: &&Created| new.settings().owner() == Some(other.part.id.as_str());
+    let is_owner = |other: &&Part| new.settings().owner() == Some(other.id.as_str());
     let owner = command
         .journal
         .lock()
         .created
         .iter()
         .find(is_owner)
-        .map(|owner| owner.part.key().to_owned());
+        .cloned();
     let owner = match owner {
-        Some(key) => engine.restore(&key).await,
+        Some(owner) => engine.restore(owner.key()).await,
         None => None,
     };
     let has_data = !new.data().is_empty()
-        || nodes
-            .container(&old.id)
-            .is_some_and(|(_, known)| known.data.is_some());
+        || old
+            .summary(&nodes)
+            .is_some_and(|known| known.data.is_some());
     let earlier = nodes
         .containers()
         .filter(|known| known.unit() == new.unit() && !known.is_unstarted());
     let earlier = earlier
         .filter_map(AnyContainer::generation)
         .chain(Generation::of(old.labels()));
-    let generation = Generation::after(
-        earlier,
-        if has_data && !new.is_shareable() {
-            Order::DeployOnData
-        } else {
-            Order::DeployStopFirst
-        },
-    );
-    engine
-        .ask(Postpone::with(
-            new.id(),
-            generation,
-            owner.unwrap_or_default(),
-        ))
-        .await
-        .map(|_| true)
+    let order = match has_data && !new.is_shareable() {
+        true => Order::DeployOnData,
+        false => Order::DeployStopFirst,
+    };
+    let generation = Generation::after(earlier, order);
+    let request = Postpone::with(new.id(), generation, owner.unwrap_or_default());
+    engine.ask(request).await.map(|_| true)
 }
 
 /// Handles a successor whose predecessor the command has not stopped.
 async fn keep_successor(command: &Command, successor: &Part) -> Result<()> {
-    let nodes = command.inventories.site.nodes();
-    let serving = nodes.containers().find(|known| {
+    let nodes = command.nodes();
+    let serving = nodes.containers_with_nodes().find(|(_, known)| {
         known.name == successor.replica && known.is_running && known.key() != successor.key()
     });
-    if let Some((node, known)) = serving.and_then(|known| nodes.container(&known.id))
+    if let Some((node, known)) = serving
         && let Some((engine, new)) = find(&nodes, successor).await?
     {
-        postpone(
-            command,
-            &engine,
-            &new,
-            &Part::of_summary(&nodes, node.address, known),
-        )
-        .await?;
+        let old = Part::of_summary(&nodes, node.address, known);
+        postpone(command, &engine, &new, &old).await?;
     }
     follow_owner(command, successor).await
 }
@@ -373,7 +321,7 @@ async fn follow_owner(command: &Command, sidecar: &Part) -> Result<()> {
         && let Some(id) = rejoin(command, sidecar).await?
     {
         command.journal.lock().started.remove(sidecar.key());
-        let nodes = command.inventories.site.nodes();
+        let nodes = command.nodes();
         start(command, nodes.live_engine(sidecar.node)?, &id, &[]).await?;
     }
     Ok(())
@@ -381,7 +329,7 @@ async fn follow_owner(command: &Command, sidecar: &Part) -> Result<()> {
 
 /// Creates a sidecar again if another container has the name of its owner, and returns its new id.
 async fn rejoin(command: &Command, sidecar: &Part) -> Result<Option<ContainerIdBuf>> {
-    let (Some(owner), nodes) = (&sidecar.owner, command.inventories.site.nodes()) else {
+    let (Some(owner), nodes) = (&sidecar.owner, command.nodes()) else {
         return Ok(None);
     };
     let engine = nodes.live_engine(sidecar.node)?;

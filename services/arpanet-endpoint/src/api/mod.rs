@@ -41,13 +41,8 @@ pub(crate) struct DockerApi {
 impl DockerApi {
     pub(crate) fn start(services: Arc<Services>) -> Arc<Self> {
         // Up to version 0.1.4, this file has the containers whose stop Compose is about to request. Their successors show that, too.
-        let _ = std::fs::remove_file(
-            services
-                .site
-                .config
-                .state_dir
-                .join("endpoint-recreations.json"),
-        );
+        let state_dir = &services.site.config.state_dir;
+        let _ = std::fs::remove_file(state_dir.join("endpoint-recreations.json"));
         command::recovery::start(&services);
         let api = Arc::new(Self {
             commands: Arc::new(Commands::new(Arc::clone(&services.inventories))),

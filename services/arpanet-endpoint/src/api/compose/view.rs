@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::Client;
 use crate::docker::{Container, ContainerIdBuf, ContainerName, Json, Status, labels};
-use crate::model::{AnyContainer, Place};
+use crate::model::{AnyContainer, ContainerSummary, Place};
 use crate::transport::{Filters, Nodes, Request};
 
 /// The kind of client that has requested a list of containers.
@@ -131,12 +131,8 @@ pub(crate) fn withheld<'a, C: AnyContainer + 'a>(
         if let Some(version) = container.routing_version()
             && let Some(service) = container.managed_service()
         {
-            services
-                .entry(service)
-                .or_default()
-                .entry(version)
-                .or_default()
-                .push(container);
+            let versions = services.entry(service).or_default();
+            versions.entry(version).or_default().push(container);
         }
     }
     for versions in services.into_values().filter(|versions| versions.len() > 1) {
@@ -151,34 +147,31 @@ pub(crate) fn withheld<'a, C: AnyContainer + 'a>(
             )
         });
         versions.pop();
-        ids.extend(
-            versions
-                .into_iter()
-                .flatten()
-                .map(|container| container.id().to_owned()),
-        );
+        let others = versions.into_iter().flatten();
+        ids.extend(others.map(|container| container.id().to_owned()));
     }
     ids
 }
 
 /// A renamed service defines its routes differently, too. Proxies get the orphans until all containers of the new services are ready.
 fn withheld_in_takeovers(nodes: &Nodes) -> Vec<ContainerIdBuf> {
-    let routed = || {
-        nodes
-            .containers()
-            .filter(|known| known.routing_version().is_some())
-    };
-    let renamed = Vec::from_iter(routed().filter(|known| known.labels().has(labels::REPLACES)));
+    let routed = nodes
+        .containers()
+        .filter(|known| known.routing_version().is_some());
+    let is_ready = |known: &ContainerSummary| known.is_serving() && !known.is_drained();
+    let renamed = Vec::from_iter(
+        routed
+            .clone()
+            .filter(|known| known.labels().has(labels::REPLACES)),
+    );
     let mut ids = Vec::new();
-    for old in routed().filter(|old| old.is_serving() && !old.is_drained()) {
-        let new = Vec::from_iter(renamed.iter().filter(|new| new.takes_over_from(old)));
-        match !new.is_empty() && new.iter().all(|new| new.is_serving() && !new.is_drained()) {
-            true => ids.push(old.id.clone()),
-            false => ids.extend(
-                new.iter()
-                    .filter(|new| new.is_running)
-                    .map(|new| new.id.clone()),
-            ),
+    for old in routed.filter(|old| is_ready(old)) {
+        let mut new = Vec::from_iter(renamed.iter().filter(|new| new.takes_over_from(old)));
+        if !new.is_empty() && new.iter().all(|new| is_ready(new)) {
+            ids.push(old.id.clone());
+        } else {
+            new.retain(|new| new.is_running);
+            ids.extend(new.iter().map(|new| new.id.clone()));
         }
     }
     ids

@@ -176,12 +176,12 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     let nodes = match viewer {
         // The endpoint announces each container of a project.
         Viewer::Compose => {
-            let holders = site.nodes().holders(|known| {
+            let all = site.nodes();
+            let holders = all.holders(|known| {
                 known.labels().has(labels::PROJECT) && could_match(&filters, known)
             });
             Arc::new(
-                site.nodes()
-                    .select(|node| holders.has(node.address) || node.address == site.local.node),
+                all.select(|node| holders.has(node.address) || node.address == site.local.node),
             )
         }
         _ => site.nodes(),
@@ -202,15 +202,9 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
         (shows_stopped || listed.is_running()) && is_selected(&filters, listed)
     };
     let (mut absent, mut unseen) = (Vec::new(), BTreeSet::new());
-    let lists = answers
-        .unreachable
-        .iter()
-        .map(|node| list_unreachable(api, node));
-    for (node, (mut seen, lost)) in answers
-        .unreachable
-        .iter()
-        .zip(join_all(Vec::from_iter(lists)).await)
-    {
+    let unreachable = answers.unreachable.iter();
+    let lists = Vec::from_iter(unreachable.clone().map(|node| list_unreachable(api, node)));
+    for (node, (mut seen, lost)) in unreachable.zip(join_all(lists).await) {
         let lost = lost.iter().filter(|lost| shows_stopped || lost.serves);
         absent.extend(lost.map(lost::listed).filter(is_shown));
         seen.retain(is_shown);
@@ -256,11 +250,8 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     if viewer == Viewer::Compose {
         // The inventory of a node that has just joined can be on its way.
         let is_listed = |name: &str| containers.iter().any(|(_, listed)| listed.name() == name);
-        absent.extend(
-            vanished::listed(inventories, &filters)
-                .into_iter()
-                .filter(|own| !is_listed(own.name())),
-        );
+        let missing = vanished::listed(inventories, &filters).into_iter();
+        absent.extend(missing.filter(|own| !is_listed(own.name())));
     }
     for container in absent {
         if cluster_filters.allow(None, &container).await {

@@ -29,7 +29,7 @@ use crate::model::{AnyContainer, Place, RunState};
 use crate::services::replacement::ending::End;
 use crate::services::replacement::readiness::IsMarkedReady;
 use crate::services::replacement::{groups, rolling_restart};
-use crate::services::workloads;
+use crate::services::{Services, workloads};
 use crate::transport::{
     ClusterLock, Engine, Parameters, RETRY_INTERVAL, Reply, Request, Response, Site, can_be_race,
     proxy, response,
@@ -55,13 +55,8 @@ pub(super) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
         ("GET", "json", _) => list::list(api, request).await,
         ("POST", "prune", _) => prune::prune(&site.nodes(), &request).await,
         ("POST", "create", _) => {
-            let body = request.take_json().await?;
-            let creation = create::create(
-                Arc::clone(api),
-                request.parameters(),
-                body,
-                Client::of(&request),
-            );
+            let (body, client) = (request.take_json().await?, Client::of(&request));
+            let creation = create::create(Arc::clone(api), request.parameters(), body, client);
             let created = site.complete(creation).await?;
             Ok(response::json(StatusCode::CREATED, &created))
         }
@@ -240,31 +235,13 @@ async fn call_live(
             Ok(response::ok(&shown.json))
         }
         "start" => {
-            let start = Box::pin(starts::start(
-                &api.commands,
-                engine,
-                &container,
-                &parameters,
-                client,
-            ));
-            let change = inventories.with_run_state(&container, RunState::Running, start);
+            let start = starts::start(&api.commands, engine, &container, &parameters, client);
+            let change = inventories.with_run_state(&container, RunState::Running, Box::pin(start));
             Ok(change.await?.into_response())
         }
-        "restart" if container.place() == Place::Next => {
-            let deploy = groups::deploy(
-                Arc::clone(inventories),
-                engine.node,
-                container.clone(),
-                async { Ok(()) },
-            );
-            let deploy =
-                inventories.with_run_state(&container, RunState::Running, site.complete(deploy));
-            deploy.await.map(|()| response::done())
-        }
         "restart" => {
-            let restart = rolling_restart::restart(&api.services, engine, &container, &parameters);
-            let restart =
-                inventories.with_run_state(&container, RunState::Running, Box::pin(restart));
+            let restart = Box::pin(restart(&api.services, engine, &container, &parameters));
+            let restart = inventories.with_run_state(&container, RunState::Running, restart);
             restart.await.map(|()| response::done())
         }
         "exec" | "kill" => {
@@ -312,6 +289,21 @@ async fn call_live(
         }
         _ => proxy::forward(site, engine, request).await,
     }
+}
+
+/// The restart of a successor begins its deploy.
+async fn restart(
+    services: &Services,
+    engine: &Engine,
+    container: &Container,
+    parameters: &Parameters,
+) -> Result<()> {
+    if container.place() != Place::Next {
+        return rolling_restart::restart(services, engine, container, parameters).await;
+    }
+    let (inventories, successor) = (Arc::clone(&services.inventories), container.clone());
+    let deploy = groups::deploy(inventories, engine.node, successor, async { Ok(()) });
+    services.site.complete(deploy).await
 }
 
 /// Returns an inspection as one engine would give it.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use arpanet_core::deployment::{Applied, ApplyEvent, ApplyRequest, ApplyStage, Operation, Release};
 use arpanet_core::network::Destination;
-use arpanet_core::runtime::RegistryCredentials;
 use arpanet_core::{Error, ErrorKind, Result};
 use serde_json::json;
 
@@ -12,8 +11,8 @@ use super::rollout::{Rollout, Scope, send_event};
 use super::spec::ValidSpec;
 use super::successors::Neighbours;
 use super::{
-    Events, check_not_composed, check_releases, images, protection, provisions, spawn_operation,
-    state,
+    Events, check_not_composed, check_releases, images, invalid, protection, provisions,
+    spawn_operation, state,
 };
 use crate::model::{
     Caller, CallerKind, NUMBER_MARK, ReleaseKind, RevisionNotes, StoredRevision, data_of, policy,
@@ -29,22 +28,19 @@ pub(super) async fn begin(
     services: Arc<Services>,
     request: ApplyRequest,
 ) -> Result<Operation<ApplyEvent, Applied>> {
-    let (site, mut valid) = (Arc::clone(&services.site), ValidSpec::new(request.spec)?);
+    let site = Arc::clone(&services.site);
+    let mut valid = ValidSpec::new(request.spec.clone())?;
     let service = valid.service();
-    request
-        .release
-        .as_deref()
-        .map_or(Ok(()), check_release_name)?;
+    if let Some(name) = &request.release {
+        check_release_name(name)?;
+    }
     check_releases(&site)?;
     provisions::check_ingress(&site, &valid).await?;
-    if let Some(router) = valid
-        .spec
-        .open_to
-        .as_ref()
-        .filter(|_| valid.spec.replicas > 0)
+    if let Some(router) = &valid.spec.open_to
+        && valid.spec.replicas > 0
     {
-        valid.router_network =
-            Some(provisions::router_network(&services, &router.to_lowercase()).await?);
+        let network = provisions::router_network(&services, &router.to_lowercase()).await?;
+        valid.router_network = Some(network);
     }
     let turn = match request.dry_run {
         true => None,
@@ -75,16 +71,7 @@ pub(super) async fn begin(
     }
 
     Ok(spawn_operation(&site, |events| async move {
-        run(
-            services,
-            &valid,
-            turn,
-            request.credentials,
-            request.confirm_data,
-            request.release,
-            events,
-        )
-        .await
+        run(services, &valid, turn, request, events).await
     }))
 }
 
@@ -95,8 +82,8 @@ fn check_release_name(name: &str) -> Result<()> {
     }
     let message =
         format!("the name of a release needs 1 to {limit} bytes, without control characters");
-    Err(Error::new(ErrorKind::InvalidInput, message)
-        .with_hint("use a version or the id of a commit, or omit release"))
+    let hint = "use a version or the id of a commit, or omit release";
+    Err(invalid(message, hint))
 }
 
 /// `turn` is the lock between the writers of the service. A dry run has none.
@@ -104,19 +91,18 @@ async fn run(
     services: Arc<Services>,
     valid: &ValidSpec,
     turn: Option<Lease>,
-    credentials: Option<RegistryCredentials>,
-    confirm_data: bool,
-    release: Option<String>,
+    request: ApplyRequest,
     events: Events<ApplyEvent, Applied>,
 ) -> Result<Applied> {
     let (site, local) = (Arc::clone(&services.site), services.site.local.node);
     provisions::check_networks(&site, valid)?;
     let before_pull = || send_event(&events, ApplyStage::Pulling, valid.image(), local);
-    let image = images::provide(&services, valid, credentials.as_ref(), before_pull).await?;
+    let credentials = request.credentials.as_ref();
+    let image = images::provide(&services, valid, credentials, before_pull).await?;
     if let Some(credentials) = credentials.filter(|_| turn.is_some()) {
         services
             .images
-            .keep_credentials(valid.image(), &credentials, &valid.project)
+            .keep_credentials(valid.image(), credentials, &valid.project)
             .await;
     }
     let template = valid.template(&image.latest.id);
@@ -148,7 +134,7 @@ async fn run(
         image_name: valid.image().to_owned(),
         scope: Scope::Deploy {
             replicas: valid.spec.replicas as usize,
-            confirm_data,
+            confirm_data: request.confirm_data,
         },
         call: site.open_call(Caller::new(local, CallerKind::Api)),
         events: Some(events),
@@ -167,7 +153,7 @@ async fn run(
     };
     applied.warnings.splice(..0, warnings);
     if turn.is_some() {
-        NewRelease::of_service(&rollout.service, ReleaseKind::Deploy(release))
+        NewRelease::of_service(&rollout.service, ReleaseKind::Deploy(request.release))
             .store(&rollout.services.inventories)
             .await?;
         let unprotected = protection::wait(&rollout.services.inventories, valid).await;
@@ -187,12 +173,8 @@ pub(super) async fn warn_after_rollout(services: &Services, valid: &ValidSpec) -
 
 fn warn_about_egress(site: &Site, valid: &ValidSpec) -> Option<String> {
     let mut hosts = site.cluster.plumbing().host_addresses().into_iter();
-    let host = hosts.find(|ip| {
-        valid
-            .spec
-            .egress
-            .contains(&Destination::Addresses((*ip).into()))
-    })?;
+    let egress = &valid.spec.egress;
+    let host = hosts.find(|ip| egress.contains(&Destination::Addresses((*ip).into())))?;
     Some(format!(
         "{host} in egress has no effect, because it is a host of the cluster; add a port, as in {host}:5432"
     ))

@@ -15,7 +15,8 @@ use tokio::time::timeout;
 
 use super::spec::ValidSpec;
 use super::{
-    Events, check_releases, exists, images, intents, missing, provisions, spawn_operation, stopped,
+    Events, check_releases, exists, images, intents, invalid, missing, provisions, spawn_operation,
+    stopped,
 };
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{ContainerId, labels};
@@ -110,8 +111,8 @@ impl Command {
         let valid = ValidSpec::new(request.spec)?;
         check_not_empty(&request.command)?;
         if request.timeout.is_some_and(|time| time.is_zero()) {
-            let error = Error::new(ErrorKind::InvalidInput, "the timeout cannot be 0");
-            return Err(error.with_hint("omit it for a command without a limit"));
+            let hint = "omit it for a command without a limit";
+            return Err(invalid("the timeout cannot be 0", hint));
         }
         check_releases(&services.site)?;
         provisions::check_networks(&services.site, &valid)?;
@@ -133,20 +134,16 @@ impl Command {
         self,
         run: impl FnOnce(Arc<Created>) -> F,
     ) -> Result<i32> {
-        let Self {
-            services,
-            valid,
-            mut creation,
-            credentials,
-        } = self;
-        let image = images::provide(&services, &valid, credentials.as_ref(), || ()).await?;
+        let (services, valid, mut creation) = (&self.services, &self.valid, self.creation);
+        let credentials = self.credentials.as_ref();
+        let image = images::provide(services, valid, credentials, || ()).await?;
         if !valid.spec.container.mounts.is_empty() {
             let desired = services.inventories.desired(&valid.service());
             let hint = "use the later version; or back the data up, and first return to the earlier one with confirm_data";
             intents::check_earlier_on_data(&desired, None, &image.latest.id, hint)?;
         }
         image_labels::distinguish_own(&mut creation.settings, image.latest.content.labels());
-        if let Some(credentials) = &credentials {
+        if let Some(credentials) = credentials {
             services
                 .images
                 .keep_credentials(valid.image(), credentials, &valid.project)
@@ -155,15 +152,15 @@ impl Command {
         let network = provisions::hold_network(&services.site, &creation.settings).await?;
         let create_and_run = async {
             let created =
-                Arc::new(provisions::create(&services, &valid.uploads(), creation, None).await?);
+                Arc::new(provisions::create(services, &valid.uploads(), creation, None).await?);
             let _ = created.engine.announce(&[created.container.id()]).await;
             drop(network);
             let result = run(Arc::clone(&created)).await;
-            remove(&services, &created).await;
+            remove(services, &created).await;
             result
         };
         let result = create_and_run.await;
-        provisions::release_network(&services, &valid.project).await;
+        provisions::release_network(services, &valid.project).await;
         result
     }
 }
@@ -172,8 +169,8 @@ fn check_not_empty(command: &[String]) -> Result<()> {
     if !command.is_empty() {
         return Ok(());
     }
-    let error = Error::new(ErrorKind::InvalidInput, "the command is empty");
-    Err(error.with_hint("give it as a list, such as [\"rake\", \"db:migrate\"]"))
+    let hint = "give it as a list, such as [\"rake\", \"db:migrate\"]";
+    Err(invalid("the command is empty", hint))
 }
 
 async fn start(services: &Services, created: &Created) -> Result<()> {
@@ -187,12 +184,9 @@ async fn start(services: &Services, created: &Created) -> Result<()> {
     let Some((_, cause)) = error.message.split_once("exec: ") else {
         return Err(error.into());
     };
-    let message = format!(
-        "the command cannot start: {}",
-        cause.replace(": unknown", "")
-    );
-    Err(Error::new(ErrorKind::InvalidInput, message)
-        .with_hint("check command and container.entrypoint; each argument is an item of its own"))
+    let cause = cause.replace(": unknown", "");
+    let hint = "check command and container.entrypoint; each argument is an item of its own";
+    Err(invalid(format!("the command cannot start: {cause}"), hint))
 }
 
 /// Returns the exit code, and whether the command was stopped at its time limit.
@@ -290,25 +284,14 @@ pub(super) async fn exec(
     if !exists(services, service) {
         return Err(missing(service));
     }
-    let (nodes, mut replicas) = (services.site.nodes(), Vec::new());
-    for known in services.inventories.replicas_of(&nodes, service) {
-        if known.place() == Place::Current
-            && request
-                .replica
-                .as_ref()
-                .is_none_or(|name| known.name.as_str() == name)
-        {
-            let node = nodes
-                .container(&known.id)
-                .and_then(|(node, _)| node.engine.as_ref());
-            replicas.push((known, node.filter(|_| known.is_running)));
-        }
-    }
-    let running = replicas
-        .iter()
-        .filter_map(|(known, engine)| Some((known, (*engine)?)));
+    let nodes = services.site.nodes();
+    let mut replicas = services.inventories.replicas_of(&nodes, service);
+    let is_meant = |name: &str| request.replica.as_ref().is_none_or(|own| own == name);
+    replicas.retain(|known| known.place() == Place::Current && is_meant(&known.name));
+    replicas.sort_by_key(|known| known.number());
+    let mut running = replicas.iter().filter(|known| known.is_running);
     let Some((known, engine)) =
-        running.min_by_key(|(known, _)| (!known.is_serving(), known.number()))
+        running.find_map(|known| Some((known, nodes.container(&known.id)?.0.engine.as_ref()?)))
     else {
         let (kind, message) = match request.replica.as_deref().map(Error::sanitize) {
             Some(name) if replicas.is_empty() => (
@@ -329,10 +312,6 @@ pub(super) async fn exec(
     };
     let mut spec = ExecSpec::new(&request.command);
     spec.terminal = request.terminal;
-    services
-        .site
-        .cluster
-        .on(engine.node)
-        .exec(&known.name.parse()?, &spec)
-        .await
+    let host = services.site.cluster.on(engine.node);
+    host.exec(&known.name.parse()?, &spec).await
 }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use arpanet_core::deployment::{LogLine, PastVersion, ServiceSpec};
-use arpanet_core::{Error, ErrorKind, Result};
+use arpanet_core::{Error, Result};
 use tokio::time::{Instant, sleep};
 
-use super::{exists, missing, require};
+use super::{exists, missing, not_found, require};
 use crate::model::{Capability, DesiredState, Project, ServiceId};
 use crate::services::Services;
 use crate::services::revisions::logs::{FAILED, PastLog, ReadPastLogs};
@@ -86,10 +86,6 @@ pub(super) async fn read_applied(services: &Services, service: &ServiceId) -> Re
         true => Ok(desired),
         false => Err(super::composed(service).into()),
     }
-}
-
-fn not_found(message: String, hint: impl Into<String>) -> Error {
-    Error::new(ErrorKind::NotFound, message).with_hint(hint.into())
 }
 
 pub(super) async fn spec(

@@ -18,7 +18,7 @@ use arpanet_core::runtime::{PullPolicy, PullRequest, RegistryCredentials};
 use arpanet_core::{Error, ErrorKind, Result};
 
 use super::spec::ValidSpec;
-use super::{registries, state};
+use super::{invalid, registries, state};
 use crate::docker::labels;
 use crate::error::Fault;
 use crate::images::local::untag;
@@ -123,11 +123,8 @@ async fn check_access(
 ) -> Result<()> {
     let name = normalize(valid.image());
     if !image.is_portable() || name.starts_with(TAG_PREFIX) || name.starts_with(holds::PREFIX) {
-        let error = refuse(
-            valid,
-            ErrorKind::PermissionDenied,
-            "that can stand for the image of any project",
-        );
+        let cause = "that can stand for the image of any project";
+        let error = refuse(valid, ErrorKind::PermissionDenied, cause);
         return Err(error.with_hint("set container.image to a name with a tag or a digest"));
     }
     if !name.contains('/') || was_deployed(services, valid, image) {
@@ -170,18 +167,15 @@ pub(super) async fn release(services: &Services, project: &str) {
     if state::projects(&services.inventories).contains(project) {
         return;
     }
-    let (nodes, Ok(tags)) = (
-        services.site.nodes(),
-        ClusterTags::read(&services.images).await,
-    ) else {
+    let nodes = services.site.nodes();
+    let Ok(tags) = ClusterTags::read(&services.images).await else {
         return;
     };
     for engine in nodes.engines() {
-        for name in tags
-            .names_on(engine.node)
-            .filter(|name| owner(name).as_deref() == Some(project))
-        {
-            let _ = untag(engine, name).await;
+        for name in tags.names_on(engine.node) {
+            if owner(name).as_deref() == Some(project) {
+                let _ = untag(engine, name).await;
+            }
         }
     }
 }
@@ -223,10 +217,8 @@ fn check_files(valid: &ValidSpec, image: &ClusterImage) -> Result<()> {
         let mut paths = valid.spec.files.iter().map(|file| &file.path);
         if let Some(path) = paths.find(|path| Path::new(path).starts_with(&mount.target)) {
             let message = format!("the file {path} would be in the mount at {}", mount.target);
-            let error = Error::new(ErrorKind::InvalidInput, message);
-            return Err(
-                error.with_hint("give it a path outside of volumes, also of those of the image")
-            );
+            let hint = "give it a path outside of volumes, also of those of the image";
+            return Err(invalid(message, hint));
         }
     }
     Ok(())

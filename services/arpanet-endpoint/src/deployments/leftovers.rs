@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use serde_json::Value;
 use tokio::time::sleep;
 
 use super::{command, images, provisions, state};
-use crate::docker::{Json, labels};
+use crate::docker::{Container, Json, labels};
 use crate::services::Services;
 use crate::services::reconciler::{Duty, Wake};
 
@@ -48,40 +49,28 @@ impl Duty for Leftovers {
 /// Ends the commands of this node that have outlasted their timeout, or whose caller has not removed them.
 async fn remove_commands(services: &Services) {
     let (engine, inventory) = (&services.site.local, services.site.inventory());
-    for known in inventory
-        .containers
-        .values()
-        .filter(|known| state::is_command(known))
-    {
-        let Ok(container) = engine.inspect(&known.id).await else {
-            continue;
-        };
-        let age = |time: &serde_json::Value| {
-            time.time()
-                .and_then(|time| SystemTime::from(time).elapsed().ok())
-        };
-        let (json, settings) = (&container.json, container.settings());
-        let is_due = match container.is_running() {
-            true => {
-                let limit = container
-                    .labels()
-                    .parse::<u64>(labels::TIMEOUT)
-                    .map(Duration::from_secs);
-                let grace = settings.stop_timeout().unwrap_or_default() + INTERVAL;
-                limit.is_some_and(|limit| {
-                    age(&json["State"]["StartedAt"]) > Some(limit.saturating_add(grace))
-                })
-            }
-            false => {
-                [&json["Created"], &json["State"]["FinishedAt"]]
-                    .into_iter()
-                    .filter_map(age)
-                    .min()
-                    > Some(READING_TIME)
-            }
-        };
-        if is_due && let Err(error) = command::remove_with_volumes(engine, &known.id, true).await {
+    let all = inventory.containers.values();
+    for known in all.filter(|known| state::is_command(known)) {
+        if let Ok(container) = engine.inspect(&known.id).await
+            && is_due(&container)
+            && let Err(error) = command::remove_with_volumes(engine, &known.id, true).await
+        {
             tracing::warn!(%error, name = %known.name, "could not remove the container of a command");
         }
     }
+}
+
+fn is_due(command: &Container) -> bool {
+    let age = |time: &Value| SystemTime::from(time.time()?).elapsed().ok();
+    let (json, state) = (&command.json, &command.json["State"]);
+    if !command.is_running() {
+        let ages = [&json["Created"], &state["FinishedAt"]].map(age);
+        return ages.into_iter().flatten().min() > Some(READING_TIME);
+    }
+    let grace = command.settings().stop_timeout().unwrap_or_default() + INTERVAL;
+    let limit = command
+        .labels()
+        .parse(labels::TIMEOUT)
+        .map(Duration::from_secs);
+    limit.is_some_and(|limit| age(&state["StartedAt"]) > Some(limit.saturating_add(grace)))
 }

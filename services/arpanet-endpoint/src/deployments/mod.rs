@@ -133,12 +133,8 @@ impl Deployments for ServiceApi {
         let (services, name) = (self.services()?, project_name(project)?);
         explain(history::wait_for_command(&services, &name)).await?;
         let project = history::read_project(&services, &name).map_err(hints::for_programs)?;
-        Ok(Vec::from_iter(
-            project
-                .headers()
-                .into_iter()
-                .map(|header| project.describe(header)),
-        ))
+        let headers = project.headers().into_iter();
+        Ok(headers.map(|header| project.describe(header)).collect())
     }
 
     async fn rollback_project(
@@ -146,12 +142,8 @@ impl Deployments for ServiceApi {
         project: &str,
         request: &RollbackRequest,
     ) -> Result<Operation<ApplyEvent, ProjectRollback>> {
-        explain(project::begin(
-            self.services()?,
-            project_name(project)?,
-            request.clone(),
-        ))
-        .await
+        let (services, name) = (self.services()?, project_name(project)?);
+        explain(project::begin(services, name, request.clone())).await
     }
 
     async fn past_logs(&self, name: &str, version: PastVersion) -> Result<Vec<LogLine>> {
@@ -169,15 +161,11 @@ impl Deployments for ServiceApi {
     }
 
     async fn scale(&self, name: &str, replicas: u32) -> Result<Operation<ApplyEvent, Applied>> {
-        if !(1..=ServiceSpec::MAX_REPLICAS).contains(&replicas) {
-            let error = Error::new(
-                ErrorKind::InvalidInput,
-                format!("a service cannot be scaled to {replicas} replicas"),
-            );
-            return Err(error.with_hint(format!(
-                "use 1 to {}, or stop or remove the service",
-                ServiceSpec::MAX_REPLICAS
-            )));
+        let limit = ServiceSpec::MAX_REPLICAS;
+        if !(1..=limit).contains(&replicas) {
+            let message = format!("a service cannot be scaled to {replicas} replicas");
+            let hint = format!("use 1 to {limit}, or stop or remove the service");
+            return Err(invalid(message, hint));
         }
         let (services, service) = self.resolve(name)?;
         let target = Target::Current(Some(replicas));
@@ -196,12 +184,8 @@ impl Deployments for ServiceApi {
 
     async fn restart(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
         let (services, service) = self.resolve(name)?;
-        let nodes = services.site.nodes();
-        if services
-            .inventories
-            .replicas_of(&nodes, &service)
-            .is_empty()
-        {
+        let (nodes, inventories) = (services.site.nodes(), &services.inventories);
+        if inventories.replicas_of(&nodes, &service).is_empty() {
             return self.start(name).await;
         }
         explain(run_state::begin(services, service, Verb::Restart)).await
@@ -229,11 +213,10 @@ impl Deployments for ServiceApi {
     async fn upload_image(&self, name: &str, archive: ImageArchive) -> Result<String> {
         validate_image_name(name)?;
         if name.contains('@') {
-            let error = Error::new(
-                ErrorKind::InvalidInput,
+            return Err(invalid(
                 "the name of an uploaded image cannot have a digest",
-            );
-            return Err(error.with_hint("use a tag, as in shop.apps.internal/web:1"));
+                "use a tag, as in shop.apps.internal/web:1",
+            ));
         }
         let (catalog, name) = (&self.services()?.images, normalize(name));
         let (sender, body) = response::streamed_body();
@@ -257,20 +240,17 @@ impl Deployments for ServiceApi {
         let mount = format!("{name}:/data").parse::<Mount>();
         if !mount.is_ok_and(|mount| mount.is_volume()) {
             let message = format!("{:?} is not the name of a volume", Error::sanitize(name));
-            let error = Error::new(ErrorKind::InvalidInput, message);
-            return Err(error.with_hint("use a name from the list of volumes, such as shop_data"));
+            let hint = "use a name from the list of volumes, such as shop_data";
+            return Err(invalid(message, hint));
         }
         let inventories = &self.services()?.inventories;
         let mut all = state::volumes(inventories).into_iter();
         if let Some(used) = all.find(|volume| volume.name == name && !volume.containers.is_empty())
         {
-            let message = format!(
-                "the volume {name} is in use by {}",
-                used.containers.join(", ")
-            );
-            return Err(
-                Error::new(ErrorKind::Conflict, message).with_hint("remove their service first")
-            );
+            let users = used.containers.join(", ");
+            let message = format!("the volume {name} is in use by {users}");
+            let error = Error::new(ErrorKind::Conflict, message);
+            return Err(error.with_hint("remove their service first"));
         }
         explain(volumes::removal::remove(inventories, name, false)).await?;
         Ok(())
@@ -283,8 +263,8 @@ fn project_name(text: &str) -> Result<String> {
         return Ok(text.to_lowercase());
     }
     let message = format!("{:?} is not the name of a project", Error::sanitize(text));
-    Err(Error::new(ErrorKind::InvalidInput, message)
-        .with_hint("use the part of a service's name before the slash, such as shop"))
+    let hint = "use the part of a service's name before the slash, such as shop";
+    Err(invalid(message, hint))
 }
 
 /// Runs a call, and gives its error a hint for programs.
@@ -333,7 +313,15 @@ fn stopped() -> Error {
 
 fn missing(service: &ServiceId) -> Error {
     let message = format!("the service {service} does not exist");
-    Error::new(ErrorKind::NotFound, message).with_hint("GET /v1/deployments lists the services")
+    not_found(message, "GET /v1/deployments lists the services")
+}
+
+fn invalid(message: impl Into<String>, hint: impl Into<String>) -> Error {
+    Error::new(ErrorKind::InvalidInput, message.into()).with_hint(hint.into())
+}
+
+fn not_found(message: String, hint: impl Into<String>) -> Error {
+    Error::new(ErrorKind::NotFound, message).with_hint(hint.into())
 }
 
 /// Sends the events of an operation.

@@ -19,11 +19,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) async fn wait(inventories: &Inventories, valid: &ValidSpec) -> Vec<String> {
     let (site, deadline) = (&inventories.site, Instant::now() + TIMEOUT);
     let mut replicas = requested(site, valid);
-    while replicas
-        .iter()
-        .any(|(_, known)| known.protection().is_none())
-        && Instant::now() < deadline
-    {
+    let is_undecided = |(_, known): &(Engine, ContainerSummary)| known.protection().is_none();
+    while replicas.iter().any(is_undecided) && Instant::now() < deadline {
         sleep(RETRY_INTERVAL).await;
         replicas = requested(site, valid);
     }

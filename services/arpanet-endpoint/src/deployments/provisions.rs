@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::spec::{ValidSpec, default_network};
+use super::{invalid, not_found};
 use crate::decisions::ownership::is_foreign;
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Settings, labels};
@@ -66,8 +67,8 @@ pub(super) fn check_networks(site: &Site, valid: &ValidSpec) -> Result<()> {
         return Ok(());
     };
     let message = format!("the network {name} does not exist");
-    let error = Error::new(ErrorKind::NotFound, message);
-    Err(error.with_hint("create it with POST /v1/networks, or remove it from container.nets"))
+    let hint = "create it with POST /v1/networks, or remove it from container.nets";
+    Err(not_found(message, hint))
 }
 
 /// Returns the network in which a router reaches the services that are open to it: that of its project, or else its first one.
@@ -90,17 +91,12 @@ pub(super) async fn router_network(services: &Services, router: &str) -> Result<
             break;
         }
     }
-    let usable = names
-        .into_iter()
-        .filter(|name| site.is_cluster_network(name));
-    usable
-        .min_by_key(|name| (*name != default, name.clone()))
-        .ok_or_else(|| {
-            let message = format!(
-                "the router {router} in open_to has no container in a network of the cluster"
-            );
-            Error::new(ErrorKind::NotFound, message).with_hint("apply the router first")
-        })
+    names.retain(|name| site.is_cluster_network(name));
+    names.sort_by_key(|name| (*name != default, name.clone()));
+    let message =
+        format!("the router {router} in open_to has no container in a network of the cluster");
+    let first = names.into_iter().next();
+    first.ok_or_else(|| not_found(message, "apply the router first"))
 }
 
 /// Fails if no node would open a port of ingress.
@@ -132,11 +128,10 @@ pub(super) async fn check_ingress(site: &Site, valid: &ValidSpec) -> Result<()> 
             "choose another public port",
         ),
     };
-    let message = format!(
-        "no node opens the port {port} in the ingress of {}, because {cause}",
-        valid.service()
-    );
-    Err(Error::new(ErrorKind::InvalidInput, message).with_hint(hint))
+    let service = valid.service();
+    let message =
+        format!("no node opens the port {port} in the ingress of {service}, because {cause}");
+    Err(invalid(message, hint))
 }
 
 /// Returns the projects for which the service API has created a network.
@@ -169,19 +164,15 @@ pub(super) async fn hold_network(site: &Site, container: &Settings) -> Result<Le
         settings.labels = all
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into();
-        let subnet = site.cluster.plumbing().choose_subnet().await?;
-        site.cluster
-            .plumbing()
-            .add_network(&name, subnet.net(), settings)
-            .await?;
+        let plumbing = site.cluster.plumbing();
+        let subnet = plumbing.choose_subnet().await?;
+        plumbing.add_network(&name, subnet.net(), settings).await?;
         // The next holder of the lock must know the network. The creation of a container reports an engine that lacks it.
         let nodes = site.nodes();
         let dockers = nodes.with(|info| !info.is_podman).into_iter();
         let engines = dockers.filter_map(|node| nodes.engine(node));
-        join_all(Vec::from_iter(
-            engines.map(|engine| networks::wait_on(site, engine, &name)),
-        ))
-        .await;
+        let arrivals = engines.map(|engine| networks::wait_on(site, engine, &name));
+        join_all(Vec::from_iter(arrivals)).await;
     }
     Ok(lease)
 }

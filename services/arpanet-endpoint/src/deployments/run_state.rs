@@ -35,12 +35,10 @@ pub(super) async fn begin(
             service: &service,
             events,
         };
-        let replicas = call.settle().await?;
-        let mut applied = empty_result(&service);
-        match verb {
-            Verb::Stop => call.stop_all(&replicas, &mut applied).await?,
-            _ => call.restart_all(&replicas, &mut applied).await?,
-        }
+        let mut applied = match verb {
+            Verb::Stop => call.stop_all().await?,
+            _ => call.restart_all().await?,
+        };
         applied.deployment =
             state::get(&services.inventories, &service).unwrap_or(applied.deployment);
         Ok(applied)
@@ -55,8 +53,7 @@ pub(super) async fn stop(services: &Services, service: &ServiceId) -> Result<()>
         service,
         events,
     };
-    call.stop_all(&call.settle().await?, &mut empty_result(service))
-        .await
+    call.stop_all().await.map(drop)
 }
 
 struct Call<'a> {
@@ -83,10 +80,11 @@ impl Call<'_> {
         Ok(replicas)
     }
 
-    async fn stop_all(&self, replicas: &[Member], applied: &mut Applied) -> Result<()> {
+    async fn stop_all(&self) -> Result<Applied> {
+        let (replicas, mut applied) = (self.settle().await?, empty_result(self.service));
         let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
         let (mut deferred, mut live, mut lost) = (Deferred::default(), Vec::new(), Vec::new());
-        for member in replicas {
+        for member in &replicas {
             if member.is_running {
                 applied.changes.push(change(member, ChangeKind::Stop));
             }
@@ -111,7 +109,7 @@ impl Call<'_> {
         for known in lost {
             failover::cancel(&nodes, known).await?;
         }
-        join_all(live).await.into_iter().collect()
+        Result::<()>::from_iter(join_all(live).await).map(|()| applied)
     }
 
     async fn stop(&self, engine: &Engine, member: &Member) -> Result<()> {
@@ -125,12 +123,12 @@ impl Call<'_> {
         Ok(engine.announce(&[&member.id]).await?)
     }
 
-    async fn restart_all(&self, replicas: &[Member], applied: &mut Applied) -> Result<()> {
+    async fn restart_all(&self) -> Result<Applied> {
+        let (mut replicas, mut applied) = (self.settle().await?, empty_result(self.service));
         let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
         // A broken replica is first, so that a repeated call does not break a further one.
-        let mut replicas = Vec::from_iter(replicas);
         replicas.sort_by_key(|member| is_working(&nodes, &member.id));
-        for member in replicas {
+        for member in &replicas {
             let nodes = self.services.site.nodes();
             let engine = nodes.live_engine(member.node)?;
             let container = engine.inspect(&member.id).await?;
@@ -159,6 +157,7 @@ impl Call<'_> {
         }
         // A repair creates the replicas whose stopped containers were pruned.
         let intent = Intent::SetAll(RunState::Running);
-        Ok(inventories.store_intent(self.service, intent).await?)
+        inventories.store_intent(self.service, intent).await?;
+        Ok(applied)
     }
 }

@@ -1,16 +1,19 @@
 //! Turns the spec of a service into the requests for its containers, without I/O.
 
 use std::collections::BTreeMap;
-use std::num::NonZeroU32;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use arpanet_core::deployment::{FileSpec, ServiceSpec};
 use arpanet_core::network::Confinement;
-use arpanet_core::runtime::{ContainerSpec, Mount, NetRequest, Probe, RestartPolicy};
+use arpanet_core::runtime::{
+    ContainerSpec, Mount, NetRequest, Probe, PublishedPort, RestartPolicy,
+};
 use arpanet_core::{Error, ErrorKind, Result, label};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use super::invalid;
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Binding, ContainerNameBuf, Endpoints, Json, PENDING_SUFFIX, Settings, labels};
 use crate::files::uploads::Upload;
@@ -48,9 +51,9 @@ impl ValidSpec {
         spec.validate()?;
         let lower = spec.name.to_lowercase();
         let (project, name) = ServiceSpec::split_name(&lower)?;
-        let invalid = |message| Error::new(ErrorKind::InvalidInput, message);
-        let archive =
-            pack(&spec.files).map_err(|error| invalid(format!("invalid file: {error}")))?;
+        let archive = pack(&spec.files).map_err(|error| {
+            Error::new(ErrorKind::InvalidInput, format!("invalid file: {error}"))
+        })?;
         let valid = Self {
             project: project.to_owned(),
             name: name.to_owned(),
@@ -62,7 +65,7 @@ impl ValidSpec {
         let is_reserved = |name: &&String| RESERVED_LABELS.iter().any(|own| name.starts_with(own));
         if let Some(name) = given.keys().find(is_reserved) {
             let message = format!("the label {} is reserved", Error::sanitize(name));
-            return Err(invalid(message).with_hint("remove it"));
+            return Err(invalid(message, "remove it"));
         }
         valid.check_reserved_names()?;
         valid.check_settings()?;
@@ -70,8 +73,8 @@ impl ValidSpec {
         // This value refers to a label that only the placement adds.
         all.retain(|name, value| name != label::INGRESS || value != label::ALL_PUBLISHED_PORTS);
         if let Some(problem) = label::parse(&all, None).problems.into_iter().next() {
-            return Err(invalid(problem)
-                .with_hint("correct this label, or the field of the spec with the same name"));
+            let hint = "correct this label, or the field of the spec with the same name";
+            return Err(invalid(problem, hint));
         }
         ContainerRequest::new("", valid.replica(""), Parameters::default())?;
         Ok(valid)
@@ -88,35 +91,26 @@ impl ValidSpec {
         } else {
             return Ok(());
         };
-        Err(Error::new(ErrorKind::InvalidInput, message).with_hint("choose another name"))
+        Err(invalid(message, "choose another name"))
     }
 
     /// Explains the mistakes whose errors would name a label that the caller has not written.
     fn check_settings(&self) -> Result<()> {
         let (spec, container) = (&self.spec, &self.spec.container);
-        let invalid = |message: String, hint| {
-            Err(Error::new(ErrorKind::InvalidInput, message).with_hint(hint))
-        };
-        let probe = container
-            .checks
-            .first()
-            .map(|check| with_port(&check.probe, container));
+        let check = container.checks.first();
+        let probe = check.map(|check| with_port(&check.probe, container));
         if let Some(probe @ (Probe::Http { port: None, .. } | Probe::Tcp { port: None })) = probe {
-            return invalid(
-                format!("the check {probe} of {} has no port", spec.name),
-                "add it, as in http:8080/health or tcp:5432",
-            );
+            let message = format!("the check {probe} of {} has no port", spec.name);
+            let hint = "add it, as in http:8080/health or tcp:5432";
+            return Err(invalid(message, hint));
         }
-        match spec
-            .ready_timeout
-            .filter(|time| label::parse_duration(&duration_text(*time)).is_err())
+        if let Some(time) = spec.ready_timeout
+            && label::parse_duration(&duration_text(time)).is_err()
         {
-            Some(time) => invalid(
-                format!("{} cannot have a ready_timeout of {time:?}", spec.name),
-                "it ranges from 100 ms to one hour",
-            ),
-            None => Ok(()),
+            let message = format!("{} cannot have a ready_timeout of {time:?}", spec.name);
+            return Err(invalid(message, "it ranges from 100 ms to one hour"));
         }
+        Ok(())
     }
 
     pub(super) fn service(&self) -> ServiceId {
@@ -183,12 +177,8 @@ impl ValidSpec {
         let container = &self.spec.container;
         let aliases = container.aliases.iter().map(|alias| alias.as_str());
         let aliases = Vec::from_iter([self.name.as_str()].into_iter().chain(aliases));
-        let mut settings = self.common(
-            &container.command,
-            self.serving_labels(),
-            &aliases,
-            revision,
-        );
+        let all = self.serving_labels();
+        let mut settings = self.common(&container.command, all, &aliases, revision);
         self.open_to_router(&mut settings);
         settings.set_label(labels::NUMBER, 0);
         settings.set_label(labels::ONE_OFF, "False");
@@ -198,12 +188,9 @@ impl ValidSpec {
             _ => "unless-stopped",
         };
         settings.json["HostConfig"]["RestartPolicy"] = json!({"Name": restart});
+        let protocol = |port: &PublishedPort| if port.is_udp() { "udp" } else { "tcp" };
         let bindings = Vec::from_iter(container.ports.iter().map(|port| Binding {
-            port: format!(
-                "{}/{}",
-                port.container_port(),
-                if port.is_udp() { "udp" } else { "tcp" }
-            ),
+            port: format!("{}/{}", port.container_port(), protocol(port)),
             host_ip: port.host_ip().map(|ip| ip.to_string()).unwrap_or_default(),
             host_port: port.host_port().to_string(),
         }));
@@ -220,12 +207,8 @@ impl ValidSpec {
         let Some(network) = &self.router_network else {
             return;
         };
-        let name = format!(
-            "{}.{}.{}",
-            self.name,
-            self.project,
-            ServiceSpec::PROJECT_DOMAIN
-        );
+        let domain = ServiceSpec::PROJECT_DOMAIN;
+        let name = format!("{}.{}.{domain}", self.name, self.project);
         let mut endpoints = settings.endpoints();
         let endpoint =
             (endpoints.entry(network.clone())).or_insert_with(|| self.endpoint(&[], true));
@@ -332,57 +315,34 @@ impl ValidSpec {
         let subnets = nets().filter(|net| matches!(net, NetRequest::Net(_)));
         let addresses = nets().filter(|net| matches!(net, NetRequest::Addr(_)));
 
-        let count = |count: NonZeroU32| count.to_string();
-        let values = [
-            (label::NET, list(subnets)),
-            (label::IP, list(addresses)),
-            (label::SERVICE, list(service.map(|own| &own.name))),
-            (
-                label::PORT,
-                list(service.map(|own| own.port).filter(|port| *port != 0)),
-            ),
-            (label::TAGS, list(service.iter().flat_map(|own| &own.tags))),
-            (
-                label::PLUGIN,
-                list(container.plugin.map(|block| json!(block))),
-            ),
-            (label::INGRESS, list(&container.ingress)),
-            (
-                label::INGRESS_PREFER,
-                list(container.ingress_prefers_local.then_some("local")),
-            ),
-            (
-                label::CHECK,
-                list(check.map(|own| with_port(&own.probe, container))),
-            ),
-            (
-                label::CHECK_INTERVAL,
-                check.and_then(|own| own.interval).map(duration_text),
-            ),
-            (
-                label::CHECK_TIMEOUT,
-                check.and_then(|own| own.timeout).map(duration_text),
-            ),
-            (
-                label::CHECK_START,
-                check.and_then(|own| own.start_period).map(duration_text),
-            ),
-            (label::CHECK_RISE, check.and_then(|own| own.rise).map(count)),
-            (label::CHECK_FALL, check.and_then(|own| own.fall).map(count)),
-            (label::NODE, spec.nodes.clone()),
-            (label::FAILOVER, list(spec.failover)),
-            (
-                label::UPDATE,
-                list(spec.stop_first.then_some(policy::STOP_FIRST)),
-            ),
-            (label::UPDATE_TIMEOUT, spec.ready_timeout.map(duration_text)),
-        ];
         let mut all = container.labels.clone();
-        all.extend(
-            values
-                .into_iter()
-                .filter_map(|(name, value)| Some((name.to_owned(), value?))),
-        );
+        let mut set = |name: &str, value: Option<String>| {
+            all.extend(value.map(|value| (name.to_owned(), value)));
+        };
+        set(label::NET, list(subnets));
+        set(label::IP, list(addresses));
+        if let Some(service) = service {
+            set(label::SERVICE, Some(service.name.to_string()));
+            set(label::PORT, list(NonZeroU16::new(service.port)));
+            set(label::TAGS, list(&service.tags));
+        }
+        set(label::PLUGIN, list(container.plugin.map(|own| json!(own))));
+        set(label::INGRESS, list(&container.ingress));
+        let preference = container.ingress_prefers_local.then_some("local");
+        set(label::INGRESS_PREFER, list(preference));
+        if let Some(check) = check {
+            set(label::CHECK, list([with_port(&check.probe, container)]));
+            set(label::CHECK_INTERVAL, check.interval.map(duration_text));
+            set(label::CHECK_TIMEOUT, check.timeout.map(duration_text));
+            set(label::CHECK_START, check.start_period.map(duration_text));
+            set(label::CHECK_RISE, list(check.rise));
+            set(label::CHECK_FALL, list(check.fall));
+        }
+        set(label::NODE, spec.nodes.clone());
+        set(label::FAILOVER, list(spec.failover));
+        let order = spec.stop_first.then_some(policy::STOP_FIRST);
+        set(label::UPDATE, list(order));
+        set(label::UPDATE_TIMEOUT, spec.ready_timeout.map(duration_text));
         all
     }
 }

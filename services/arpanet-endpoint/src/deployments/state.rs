@@ -68,13 +68,8 @@ fn commands(inventories: &Inventories) -> BTreeMap<String, Vec<Replica>> {
                 true => ServingState::Lost,
                 false => ServingState::Running,
             };
-            let command = Replica::new(
-                known.name.to_string(),
-                node.address,
-                known.image.clone(),
-                state,
-                None,
-            );
+            let (name, image) = (known.name.to_string(), known.image.clone());
+            let command = Replica::new(name, node.address, image, state, None);
             all.entry(service.to_string()).or_default().push(command);
         }
     }
@@ -89,21 +84,17 @@ pub(super) fn projects(inventories: &Inventories) -> BTreeSet<String> {
     let containers = nodes.containers().filter(|known| !removals.covers(*known));
     let mut all =
         BTreeSet::from_iter(containers.map(|known| known.labels().get(labels::PROJECT).to_owned()));
-    for state in inventories
-        .all_desired()
-        .values()
-        .filter(|state| state.exists())
-    {
-        all.extend(state.service().project().map(str::to_owned));
-    }
+    let states = inventories.all_desired();
+    let existing = states.values().filter(|state| state.exists());
+    all.extend(existing.map(|state| state.project().to_owned()));
     all
 }
 
 pub(super) fn list(inventories: &Inventories) -> Vec<Deployment> {
     let (nodes, removals) = (inventories.site.nodes(), inventories.removals());
     let (mut members, mut images) = (BTreeMap::<String, Vec<Member>>::new(), BTreeMap::new());
-    for node in nodes.iter() {
-        for known in node.containers().filter(|known| !removals.covers(*known)) {
+    for (node, known) in nodes.containers_with_nodes() {
+        if !removals.covers(known) {
             let of_service = members.entry(known.unit().to_string()).or_default();
             of_service.push(Member::lost(node.address, known));
             images.insert((node.address, known.name.as_str()), known.image.as_str());
@@ -113,31 +104,24 @@ pub(super) fn list(inventories: &Inventories) -> Vec<Deployment> {
     let describe = |service: ApplicationService| {
         let mut deployment = Deployment::absent(&service.name);
         deployment.commands = commands.remove(&service.name).unwrap_or_default();
-        deployment.version = version(
-            &members.remove(&service.name).unwrap_or_default(),
-            desired.get(&service.name),
-        );
-        deployment.manager = if service.is_applied {
-            Manager::Api
-        } else {
-            Manager::Compose
+        let members = members.remove(&service.name).unwrap_or_default();
+        deployment.version = version(&members, desired.get(&service.name));
+        deployment.manager = match service.is_applied {
+            true => Manager::Api,
+            false => Manager::Compose,
         };
         (deployment.running, deployment.deploy) = (service.running, service.deploy);
+        // A missing replica has no container.
+        let current_image = service.history.first().map_or("", |own| &own.image);
+        let replicas = &mut deployment.replicas;
         for own in service.containers {
             let image = images.get(&(own.node, own.name.as_str())).copied();
-            // A missing replica has no container.
-            let image = image.or(service
-                .history
-                .first()
-                .map(|current| current.image.as_str()));
-            let image = image.unwrap_or_default().to_owned();
-            (deployment.replicas).push(Replica::new(
+            let image = image.unwrap_or(current_image).to_owned();
+            replicas.push(Replica::new(
                 own.name, own.node, image, own.state, own.reason,
             ));
         }
-        deployment
-            .replicas
-            .sort_by(|left, right| left.name.cmp(&right.name));
+        replicas.sort_by(|left, right| left.name.cmp(&right.name));
         deployment
     };
     let services = inventories.applications().services.into_iter();
@@ -158,10 +142,8 @@ pub(super) fn volumes(inventories: &Inventories) -> Vec<VolumeStatus> {
             let is_user = |known: &&ContainerSummary| {
                 known.has_data(DataKind::Volume, name) && !removals.covers(*known)
             };
-            let users = node
-                .containers()
-                .filter(is_user)
-                .map(|known| known.name.to_string());
+            let users = node.containers().filter(is_user);
+            let users = users.map(|known| known.name.to_string()).collect();
             let project = Labels(&volume.labels).get(labels::PROJECT).to_owned();
             let project = Some(project).filter(|name| !name.is_empty());
             if !transfers.hides_volume(node.address, name) {
@@ -169,7 +151,7 @@ pub(super) fn volumes(inventories: &Inventories) -> Vec<VolumeStatus> {
                     name.clone(),
                     node.address,
                     project,
-                    users.collect(),
+                    users,
                 ));
             }
         }

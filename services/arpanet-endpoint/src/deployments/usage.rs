@@ -12,12 +12,10 @@ use crate::transport::Engine;
 
 pub(super) async fn measure(services: &Services, service: &ServiceId) -> Result<Vec<ReplicaUsage>> {
     let (nodes, mut measurements) = (services.site.nodes(), Vec::new());
-    for node in nodes.iter() {
-        let containers = node
-            .containers()
-            .filter(|known| known.is_running && state::belongs_to(known, service));
-        measurements
-            .extend(containers.filter_map(|known| Some(measure_one(node.engine.as_ref()?, known))));
+    for (node, known) in nodes.containers_with_nodes() {
+        if known.is_running && state::belongs_to(known, service) {
+            measurements.extend(node.engine.iter().map(|engine| measure_one(engine, known)));
+        }
     }
     if measurements.is_empty() && !exists(services, service) {
         return Err(missing(service));
@@ -31,12 +29,8 @@ pub(super) async fn measure(services: &Services, service: &ServiceId) -> Result<
 async fn measure_one(engine: &Engine, known: &ContainerSummary) -> Option<ReplicaUsage> {
     let stats = engine.stats(&known.id).await.ok()?;
     let name = known.name.to_string();
-    Some(ReplicaUsage::new(
-        name,
-        engine.node,
-        millicpus(&stats),
-        memory_bytes(&stats),
-    ))
+    let (time, memory) = (millicpus(&stats), memory_bytes(&stats));
+    Some(ReplicaUsage::new(name, engine.node, time, memory))
 }
 
 /// The engine reports two samples of the container's time, and of the time of all processors together.

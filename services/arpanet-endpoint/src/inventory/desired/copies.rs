@@ -114,17 +114,11 @@ impl Inventories {
                 .filter_map(|(service, intent)| apply(&self.merge_desired(own, service), *intent)),
         );
         if let Some(removed) = changed.iter().find(|state| !state.keeps_project()) {
-            let project = merge_states(
-                self.merge_project(own, removed.project())
-                    .values()
-                    .chain(&changed),
-            );
+            let before = self.merge_project(own, removed.project());
+            let project = merge_states(before.values().chain(&changed));
             if !project.values().any(DesiredState::keeps_project) {
-                changed.extend(
-                    project
-                        .values()
-                        .filter_map(|state| apply(state, Intent::EndProject)),
-                );
+                let states = project.values();
+                changed.extend(states.filter_map(|state| apply(state, Intent::EndProject)));
             }
         }
         changed
@@ -226,12 +220,8 @@ impl Inventories {
         let merged = merge_states(foreign.into_iter().chain(copies.values()));
         let containers = self.all_replicas(&nodes);
         let (is_active, is_current) = (self.has_desired_states(), self.are_current());
-        let projects = BTreeSet::from_iter(
-            merged
-                .values()
-                .filter(|state| state.keeps_project())
-                .map(DesiredState::project),
-        );
+        let existing = merged.values().filter(|state| state.keeps_project());
+        let projects = BTreeSet::from_iter(existing.map(DesiredState::project));
         copies.retain(|name, copy| {
             let mut state = observe(&merged[name], Observation::EarlierCopy(copy));
             if !is_active && state.exists() {

@@ -104,13 +104,8 @@ fn crashed(site: &Site) -> Vec<ContainerSummary> {
             && known.place() == Place::Current
             && known.managed_service().is_some()
     };
-    Vec::from_iter(
-        site.inventory()
-            .containers
-            .values()
-            .filter(has_crashed)
-            .cloned(),
-    )
+    let inventory = site.inventory();
+    Vec::from_iter(inventory.containers.values().filter(has_crashed).cloned())
 }
 
 /// Saves the log of each crashed replica at once. At its removal, it looks like one that a command has stopped.

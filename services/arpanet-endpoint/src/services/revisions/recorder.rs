@@ -48,10 +48,8 @@ pub(super) fn find_unrecorded<'a>(
     nodes: &'a Nodes,
     service: &ServiceId,
 ) -> Option<Unrecorded<'a>> {
-    Unrecorded::find(
-        &inventories.desired(service),
-        &inventories.replicas_of(nodes, service),
-    )
+    let replicas = inventories.replicas_of(nodes, service);
+    Unrecorded::find(&inventories.desired(service), &replicas)
 }
 
 /// Makes sure that the history has the revision that runs, before a command replaces it. A failure only leaves a gap in the history.
@@ -166,10 +164,8 @@ fn observe<'a>(
     known: &ContainerSummary,
     revision: &'a str,
 ) -> Option<Observation<'a>> {
-    match desired
-        .run_state(known.number())
-        .filter(|_| known.place() == Place::Current)?
-    {
+    match desired.run_state(known.number())? {
+        _ if known.place() != Place::Current => None,
         RunState::Running if has_completed(known) && known.predecessor().is_none() => {
             Some(Observation::Completed(known.number()))
         }

@@ -79,25 +79,19 @@ impl<'a> NewRelease<'a> {
                 .filter(|own| !state.releases().is_latest(Some(own)))
                 && let Ok(template) = custody::load_template(site, service, &version.revision).await
             {
-                let earlier = state
-                    .releases()
-                    .version_in(header.number - 1)
-                    .map(|earlier| &earlier.revision);
-                version.revision.notes.changes = template
-                    .changes(site, state, &version.revision, earlier)
-                    .await;
+                let earlier = state.releases().version_in(header.number - 1);
+                let earlier = earlier.map(|earlier| &earlier.revision);
+                let changes = template.changes(site, state, &version.revision, earlier);
+                version.revision.notes.changes = changes.await;
             }
         }
         let intents = Vec::from_iter(entries.iter().map(|(_, service, version)| {
-            let (version, rejected) = (version.as_ref(), self.rejected.get(service));
-            (
-                service,
-                Intent::Release {
-                    header,
-                    version,
-                    rejected,
-                },
-            )
+            let intent = Intent::Release {
+                header,
+                version: version.as_ref(),
+                rejected: self.rejected.get(service),
+            };
+            (service, intent)
         }));
         inventories.store_all(&intents, Deferred::default()).await?;
         Ok(has_changes.then_some(header.number))
@@ -119,10 +113,8 @@ pub(crate) fn open_command(site: &Site, project: &str) -> OpenCall {
 
 /// Returns the name of a node with an [open command](open_command) for a project.
 pub(crate) async fn find_command(site: &Site, project: &str) -> Result<Option<String>> {
-    let answers = site
-        .nodes()
-        .ask_each(IsCallOpen::with(command_id(project), false))
-        .await?;
+    let request = IsCallOpen::with(command_id(project), false);
+    let answers = site.nodes().ask_each(request).await?;
     let found = answers.found.into_iter().find(|(_, is_open)| *is_open);
     Ok(found.map(|(engine, _)| engine.name.to_string()))
 }
@@ -139,10 +131,9 @@ pub(crate) async fn end_command(
     // An inventory shows a start only after the engine's event.
     let nodes = inventories.site.nodes();
     for (node, known) in Vec::from_iter(nodes.containers_with_nodes()) {
-        if let Some(engine) = node
-            .engine
-            .as_ref()
-            .filter(|_| is_own(known) && known.is_unstarted())
+        if is_own(known)
+            && known.is_unstarted()
+            && let Some(engine) = &node.engine
         {
             let _ = engine.announce_container(&known.id).await;
         }
@@ -163,12 +154,8 @@ pub(crate) async fn end_command(
     let (states, mut marks, mut is_deploy) = (inventories.project(project), Vec::new(), false);
     let rolled_back = rolled_back(&states);
     for state in states.values().filter(|_| inventories.has_releases()) {
-        let (service, is_released) = (
-            state.service(),
-            state
-                .releases()
-                .is_latest(state.releasable_version().as_ref()),
-        );
+        let (service, version) = (state.service(), state.releasable_version());
+        let is_released = state.releases().is_latest(version.as_ref());
         let containers = inventories.replicas_of(&nodes, &service);
         let is_deployed = containers.iter().any(|known| {
             is_own(known) && known.place() == Place::Current && !state.is_outdated(*known)
@@ -188,11 +175,8 @@ pub(crate) async fn end_command(
         }
     }
     if is_deploy {
-        let intents = Vec::from_iter(
-            marks
-                .iter()
-                .map(|service| (service, Intent::SetFailed(has_failed))),
-        );
+        let intent = Intent::SetFailed(has_failed);
+        let intents = Vec::from_iter(marks.iter().map(|service| (service, intent)));
         inventories.store_all(&intents, Deferred::default()).await?;
     }
     // After a failure, the node of that service recovers the release.

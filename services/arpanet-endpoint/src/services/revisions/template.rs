@@ -125,13 +125,9 @@ impl Template {
         revision: &StoredRevision,
         earlier: Option<&StoredRevision>,
     ) -> Option<Changes> {
-        let template = load_template(site, &desired.service(), earlier?)
-            .await
-            .ok()?;
-        Some(
-            self.content(revision)
-                .changes_since(&template.content(earlier?)),
-        )
+        let template = load_template(site, &desired.service(), earlier?).await;
+        let earlier = template.ok()?.content(earlier?);
+        Some(self.content(revision).changes_since(&earlier))
     }
 
     /// Returns the [variant](StoredRevision::variant) of its new `revision`: that of a kept revision with the same content, or else a new one.

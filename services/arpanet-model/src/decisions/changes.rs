@@ -29,16 +29,12 @@ impl Content<'_> {
         if (name, earlier.image_id) != (self.settings.image(), self.image_id) {
             changes.earlier_image = Some(name.to_owned());
         }
+        let variables = differing(&earlier.variables(), &self.variables());
+        let fields = differing(&earlier.fields(), &self.fields());
         for (list, names) in [
             (&mut changes.files, differing(&earlier.files, &self.files)),
-            (
-                &mut changes.variables,
-                differing(&earlier.variables(), &self.variables()),
-            ),
-            (
-                &mut changes.settings,
-                differing(&earlier.fields(), &self.fields()),
-            ),
+            (&mut changes.variables, variables),
+            (&mut changes.settings, fields),
         ] {
             for name in names {
                 bytes += json!(name).to_string().len() + 1;

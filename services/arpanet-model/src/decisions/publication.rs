@@ -91,13 +91,8 @@ impl<'a> Publication<'a> {
     pub(super) fn ports_of(&self) -> &'a str {
         let request = &self.survey.request;
         let own = [ServiceId::of(&request.name, request.labels())];
-        let inherited = || {
-            Some(
-                find_holder(self.survey, &own)?
-                    .labels()
-                    .get(label::PORTS_OF),
-            )
-        };
+        let inherited =
+            || find_holder(self.survey, &own).map(|old| old.labels().get(label::PORTS_OF));
         let replaced = self.replaced.map(|old| old.labels().port_service());
         replaced.or_else(inherited).unwrap_or_default()
     }
@@ -106,6 +101,7 @@ impl<'a> Publication<'a> {
     pub(super) fn taken_over(&self) -> Option<&'a ContainerSummary> {
         let request = &self.survey.request;
         let aliases = aliases_of(&request.settings, "", "");
+        let has_route = routing_version(request.labels()).is_some();
         let has_same_clients = |old: &&ContainerSummary| {
             let is_shared = |(network, names)| {
                 aliases
@@ -114,14 +110,8 @@ impl<'a> Publication<'a> {
             };
             request.is_of_new_service
                 && old.is_running
-                && request
-                    .replaces
-                    .iter()
-                    .any(|service| old.is_in_unit(service))
-                && (old
-                    .routing_version()
-                    .and(routing_version(request.labels()))
-                    .is_some()
+                && request.replaces.iter().any(|unit| old.is_in_unit(unit))
+                && ((has_route && old.routing_version().is_some())
                     || old.names().iter().any(is_shared))
         };
         let holder = self.replaced.filter(|old| old.is_running);
@@ -156,11 +146,8 @@ impl<'a> Publication<'a> {
             other.config_hash == request.config_hash() && request.predecessor.is_none()
         };
         let exclusive = (sharing.clone()).find(|other| !other.shares_ports && stays(other));
-        let has_proxy = !self
-            .survey
-            .nodes
-            .info(node)
-            .is_some_and(|info| info.lacks_userland_proxy);
+        let info = self.survey.nodes.info(node);
+        let has_proxy = !info.is_some_and(|info| info.lacks_userland_proxy);
         let is_shared = starts_first || self.replaced.is_some() || sharing.next().is_some();
         let is_bound =
             self.engine_feature.is_some() || (node == self.home && has_proxy && !is_shared);

@@ -34,8 +34,8 @@ impl Rewrite<'_> {
     /// Returns the settings for the engine. The stamp gets what is needed to show the client its own request.
     pub(super) fn apply(&self, mut stamp: Stamp) -> Settings {
         let (mut settings, image) = (self.survey.request.settings.clone(), &self.survey.image);
+        let info = self.survey.nodes.info(self.target);
         if let Some(access) = policy::restricted_access(self.survey.request.labels()) {
-            let info = self.survey.nodes.info(self.target);
             stamp.original.restricted_sockets =
                 settings.restrict_sockets(info.and_then(|info| info.restricted_socket(access)));
         }
@@ -58,13 +58,7 @@ impl Rewrite<'_> {
             settings.rename_mounted_image(name, mounted.alias_on(self.target).unwrap_or(name));
         }
         stamp.apply(&mut settings);
-        if settings.labels().is_applied()
-            && self
-                .survey
-                .nodes
-                .info(self.target)
-                .is_some_and(|info| info.has_unlimited_logs)
-        {
+        if settings.labels().is_applied() && info.is_some_and(|info| info.has_unlimited_logs) {
             settings.limit_log(LOG_BYTES);
         }
         if self.is_hook_beside_replicas() {

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use arpanet_core::deployment::{Changes, RollbackAction, RollbackRequest};
 
 use super::ports::RequestedPorts;
-use crate::docker::{Labels, Settings, labels};
+use crate::docker::labels::{self, Dependency};
+use crate::docker::{Labels, Settings};
 use crate::model::{
     AnyContainer, ContainerSummary, DataKind, DesiredState, ServiceId, ServiceVersion, data_of,
     policy, replica_name,
@@ -16,18 +17,17 @@ pub fn is_awaited<'a>(
     service: &ServiceId,
     containers: impl Iterator<Item = &'a ContainerSummary>,
 ) -> bool {
-    let mut of_project = containers
+    let of_project = containers
         .map(AnyContainer::labels)
         .filter(|other| Some(other.get(labels::PROJECT)) == service.project());
-    of_project.any(|other| {
-        other
-            .dependencies()
-            .any(|item| item.awaits_completion && dependency_id(other, item.service) == *service)
-    })
+    let mut all = of_project.flat_map(dependencies_of);
+    all.any(|(other, item)| item.awaits_completion && other == *service)
 }
 
-fn dependency_id(dependent: Labels<'_>, name: &str) -> ServiceId {
-    ServiceId::in_project(dependent.get(labels::PROJECT), name)
+/// Iterates over the dependencies of a container, each with its service.
+fn dependencies_of(dependent: Labels<'_>) -> impl Iterator<Item = (ServiceId, Dependency<'_>)> {
+    let (project, all) = (dependent.get(labels::PROJECT), dependent.dependencies());
+    all.map(move |item| (ServiceId::in_project(project, item.service), item))
 }
 
 /// A service as it is, and as a rollback would make it.
@@ -52,28 +52,25 @@ impl Candidate {
         self.target.as_ref().map(|(version, _)| version)
     }
 
+    fn has_container(&self, is_meant: impl Fn(&ContainerSummary) -> bool) -> bool {
+        self.containers.iter().any(is_meant)
+    }
+
     fn has_data(&self) -> bool {
-        self.desired
-            .current()
-            .is_some_and(|current| current.has_data)
-            || self.containers.iter().any(|known| known.data.is_some())
+        self.desired.current().is_some_and(|own| own.has_data)
+            || self.has_container(|known| known.data.is_some())
     }
 
     /// Whether another version must not run beside it.
     pub fn has_exclusive_data(&self) -> bool {
-        self.containers
-            .iter()
-            .any(ContainerSummary::has_exclusive_data)
+        self.has_container(ContainerSummary::has_exclusive_data)
     }
 
     /// Whether it must not run again. A broken server can also exit with 0, so the settings of its earlier version count, too.
     pub fn is_job(&self) -> bool {
         self.target.as_ref().is_some_and(|(version, settings)| {
-            let mut revisions = self
-                .desired
-                .current()
-                .into_iter()
-                .chain([&version.revision]);
+            let current = self.desired.current();
+            let mut revisions = current.into_iter().chain([&version.revision]);
             let is_server = settings.restarts_always() || !settings.bindings().is_empty();
             !is_server
                 && (self.is_awaited || revisions.any(|revision| self.desired.is_job(revision)))
@@ -88,16 +85,10 @@ impl Candidate {
         // Compose gives a sidecar a new revision with each new owner, and the rollout of the owner renews a running sidecar.
         let follows_owner = settings.owner().is_some()
             && version.revision.notes.changes == Some(Changes::default())
-            && self
-                .containers
-                .iter()
-                .all(|known| known.state().is_running());
+            && !self.has_container(|known| !known.state().is_running());
         let current = self.desired.releasable_version();
         current.is_some_and(|current| current.revision.is_same(&version.revision) || follows_owner)
-            && !self
-                .containers
-                .iter()
-                .any(|known| self.desired.is_outdated(known))
+            && !self.has_container(|known| self.desired.is_outdated(known))
     }
 
     /// Returns the action without regard to other services.
@@ -110,7 +101,7 @@ impl Candidate {
             }
             None if self.has_data() => RollbackAction::Keep,
             // A migration must not be killed.
-            None if self.is_awaited && self.containers.iter().any(|known| known.is_running) => {
+            None if self.is_awaited && self.has_container(|known| known.is_running) => {
                 RollbackAction::SkipJob
             }
             None => RollbackAction::Remove,
@@ -130,10 +121,7 @@ impl Candidate {
         let name = self
             .version()
             .map(|version| replica_name(&version.name_pattern, 1));
-        other
-            .containers
-            .iter()
-            .any(|known| Some(&known.name) == name.as_ref())
+        other.has_container(|known| Some(&known.name) == name.as_ref())
     }
 
     /// Whether it takes over from a service that the release lacks, as after a rename.
@@ -155,7 +143,7 @@ impl Candidate {
                     || (runs_once(known.labels()) && runs_once(settings.labels())))
         };
         self.needs_name_of(other)
-            || other.containers.iter().any(|known| {
+            || other.has_container(|known| {
                 !known.labels().all_ports().is_disjoint(&ports) || cannot_overlap(known)
             })
     }
@@ -163,10 +151,8 @@ impl Candidate {
     fn dependencies(&self) -> BTreeSet<ServiceId> {
         let earlier = self.target.as_ref().map(|(_, settings)| settings.labels());
         let all_labels = earlier.or(self.containers.first().map(AnyContainer::labels));
-        BTreeSet::from_iter(all_labels.into_iter().flat_map(|own| {
-            own.dependencies()
-                .map(move |item| dependency_id(own, item.service))
-        }))
+        let all = all_labels.into_iter().flat_map(dependencies_of);
+        all.map(|(service, _)| service).collect()
     }
 }
 
@@ -185,15 +171,12 @@ pub fn plan<'a>(candidates: &'a [Candidate], request: &RollbackRequest) -> Vec<S
         }))
     };
     let (mut deploys, mut removals) = (steps_of(true), steps_of(false));
-    for deploy in deploys
-        .iter_mut()
-        .filter(|step| step.action.is_change() && !request.confirm_data)
-    {
-        let mut with_data = removals
-            .iter()
-            .filter(|step| step.candidate.has_exclusive_data());
-        if with_data.any(|step| deploy.candidate.succeeds(step.candidate)) {
-            deploy.action = RollbackAction::NeedsConfirmation;
+    for Step { candidate, action } in &mut deploys {
+        let has_its_data = |removal: &Step<'_>| {
+            removal.candidate.has_exclusive_data() && candidate.succeeds(removal.candidate)
+        };
+        if action.is_change() && !request.confirm_data && removals.iter().any(has_its_data) {
+            *action = RollbackAction::NeedsConfirmation;
         }
     }
     let unconfirmed = deploys
@@ -202,25 +185,17 @@ pub fn plan<'a>(candidates: &'a [Candidate], request: &RollbackRequest) -> Vec<S
     for Step { candidate, action } in removals.iter_mut().filter(|_| !request.image_only) {
         let mut successors = deploys.iter().filter(|step| step.action.is_change());
         let successor = successors.find(|step| step.candidate.succeeds(candidate));
-        let has_route = candidate
-            .containers
-            .iter()
-            .any(|known| known.routing_version().is_some());
+        let has_route = candidate.has_container(|known| known.routing_version().is_some());
         // An unconfirmed service might depend on this one, or its clients might be using this one.
         let is_needed = |step: &Step<'_>| {
             let present = step.candidate.containers.iter().map(AnyContainer::labels);
-            let mut dependencies = present.flat_map(|own| {
-                own.dependencies()
-                    .map(move |item| dependency_id(own, item.service))
-            });
+            let mut dependencies = present.flat_map(dependencies_of);
             (step.candidate.desired.is_stopped() && has_route)
                 || step.candidate.succeeds(candidate)
-                || dependencies.any(|service| service == candidate.desired.service())
+                || dependencies.any(|(service, _)| service == candidate.desired.service())
         };
         let has_anonymous_volume = candidate
-            .containers
-            .iter()
-            .any(|known| known.data_of_kind(DataKind::Anonymous).next().is_some());
+            .has_container(|known| known.data_of_kind(DataKind::Anonymous).next().is_some());
         *action = match (*action, successor) {
             // Named volumes and paths outlast the container.
             (RollbackAction::Keep, Some(step))

@@ -304,12 +304,8 @@ impl Draft {
     /// Makes a revision the current one. If it is that already, it keeps its number and its time.
     fn push_revision(&mut self, mut revision: StoredRevision) {
         // A restored service continues the numbers that its releases show.
-        let released = self
-            .state
-            .releases
-            .revisions()
-            .map(|earlier| earlier.number)
-            .max();
+        let released = self.state.releases.revisions();
+        let released = released.map(|earlier| earlier.number).max();
         let last_number = revision.notes.rollback_to.and(released).unwrap_or_default();
         let history = &mut self.versions().history;
         match history.first() {
@@ -446,11 +442,8 @@ impl Draft {
         if let Some((revision, source)) = revision {
             let pattern = name_pattern(source.replica(), source.number());
             self.assign_manager(source.labels().is_applied(), &pattern);
-            if self
-                .state
-                .current()
-                .is_some_and(|own| own.is_same(revision))
-            {
+            let current = self.state.current();
+            if current.is_some_and(|own| own.is_same(revision)) {
                 // `compose scale` only gives the revision a later template, so it must not win against a deploy.
                 self.generation = self.state.versions.generation + 1;
             }
@@ -498,10 +491,8 @@ impl Draft {
 
     /// Makes the version that runs after an upgrade from 0.1.5 the first release.
     fn add_first_release(&mut self) {
-        if let Some(version) = self
-            .state
-            .version()
-            .filter(|_| !self.state.releases.is_complete)
+        if !self.state.releases.is_complete
+            && let Some(version) = self.state.version()
         {
             let header = ReleaseHeader {
                 number: 1,

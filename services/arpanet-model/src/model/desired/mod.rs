@@ -296,11 +296,7 @@ impl DesiredState {
 
     /// Iterates over the revisions to which a rollback can return, with the latest one first. It can yield a revision twice.
     pub fn deployed_revisions(&self) -> impl Iterator<Item = &StoredRevision> {
-        let removed = self
-            .versions
-            .removed
-            .iter()
-            .flat_map(|removed| &removed.history);
+        let removed = self.versions.removed.iter().flat_map(|own| &own.history);
         self.whole_history()
             .iter()
             .chain(removed)

@@ -125,24 +125,20 @@ impl ReleaseLog {
         generation: u64,
     ) {
         let before = self.clone();
-        if let Some(last) = version
-            .or(before.latest())
-            .filter(|_| !before.is_latest(version))
+        if !before.is_latest(version)
+            && let Some(last) = version.or(before.latest())
         {
             self.entries
                 .retain(|entry| entry.header.number < header.number);
-            let change = match version {
-                Some(_) => change_between(self.latest(), version),
-                None => ServiceChange::Removed,
-            };
-            self.entries.insert(
-                0,
-                Entry {
-                    header: header.clone(),
-                    change,
-                    version: last.clone(),
+            let entry = Entry {
+                header: header.clone(),
+                change: match version {
+                    Some(_) => change_between(self.latest(), version),
+                    None => ServiceChange::Removed,
                 },
-            );
+                version: last.clone(),
+            };
+            self.entries.insert(0, entry);
             (self.generation, self.is_complete) = (generation.max(self.generation), true);
             self.rejected.clear();
         } else if let Some((entry, version)) = self.entries.first_mut().zip(version) {
@@ -249,35 +245,21 @@ impl DesiredState {
 
     /// Returns a copy without the releases, and a copy with only these. Each fits into a record, and their merge equals this state.
     pub fn split(&self) -> (Self, Option<Self>) {
-        let mut service = self.clone();
-        let releases = Some(std::mem::take(&mut service.releases)).filter(|log| !is_default(log));
-        (
-            service,
-            releases.map(|releases| Self {
-                releases,
-                ..Self::new(&self.service())
-            }),
-        )
+        let (mut service, mut log) = (self.clone(), Self::new(&self.service()));
+        log.releases = std::mem::take(&mut service.releases);
+        (service, Some(log).filter(|log| !is_default(&log.releases)))
     }
 }
 
 /// Returns the projects that were not deployed since their last rollback, each with the services that rollbacks have changed.
 pub fn rolled_back(states: &DesiredStates) -> BTreeMap<String, BTreeSet<String>> {
     let mut projects = BTreeMap::<_, BTreeSet<_>>::new();
-    for state in states
-        .values()
-        .filter(|state| state.releases.is_rolled_back)
-    {
+    let all = || states.values();
+    for state in all().filter(|state| state.releases.is_rolled_back) {
         let services = projects.entry(state.project().to_owned()).or_default();
         services.insert(state.name.clone());
     }
-    let existing = BTreeSet::from_iter(
-        states
-            .values()
-            .filter(|state| state.exists())
-            .map(DesiredState::project),
-    );
-    projects.retain(|project, _| existing.contains(project.as_str()));
+    projects.retain(|project, _| all().any(|state| state.project() == project && state.exists()));
     projects
 }
 

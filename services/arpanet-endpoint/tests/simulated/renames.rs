@@ -285,3 +285,27 @@ async fn removed_services_and_surplus_replicas_are_gone_when_up_returns() {
         with_programs(cluster, test).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_surplus_replica_is_removed_although_its_node_is_cut_off_before_the_starts() {
+    let cluster = &SimulatedCluster::with_images().await;
+    let mut project = [Spec::server("web")];
+    let test = async {
+        project[0].replicas = 3;
+        compose(cluster, 0, false).up(&project, 1).await.unwrap();
+        wait(10).await;
+        let host = cluster.hosts_of("shop-web-3")[0];
+        let compose = compose(cluster, (host + 1) % 3, false);
+        project[0].replicas = 2;
+        compose.create(&project, 1).await.unwrap();
+        let connection = compose.docker.send_and_keep_open("GET /_ping").await;
+        cluster.cut(host).await;
+        compose.start(&project).await.unwrap();
+        drop(connection);
+        cluster.heal().await;
+        wait(60).await;
+        assert_eq!(all(cluster).len(), 2, "{:?}", containers(cluster));
+        assert_eq!(cluster.status(host).await, "");
+    };
+    with_programs(cluster, test).await;
+}

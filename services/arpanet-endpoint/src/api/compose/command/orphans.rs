@@ -211,8 +211,13 @@ impl Step {
             !(is_due && held.is_removed)
         });
         let stops = due.iter().map(|held| async {
-            let Ok(Found::Live(engine, container)) = inventories.find(&held.requested).await else {
-                return Ok(());
+            let (engine, container) = match inventories.find(&held.requested).await {
+                Ok(Found::Live(engine, container)) => (engine, container),
+                // The client has already got the response to its removal.
+                Ok(Found::Lost(_)) if held.is_removed => {
+                    return remove(inventories, &held.part).await;
+                }
+                _ => return Ok(()),
             };
             let live = Inspected::new(inventories, &engine, &container);
             let stop = Box::pin(async {

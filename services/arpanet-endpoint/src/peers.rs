@@ -18,9 +18,9 @@ use crate::images::{
     Compare, Identify, Inherit, InspectImage, ListTags, LookUp, NoteCopy, PullImage, SendImage,
     SetTag, Share, local, made, origin, registry, require, transfer,
 };
-use crate::inventory::applications::KnownData;
 use crate::inventory::desired::GetDesiredState;
 use crate::inventory::desired::copies::StoreEffects;
+use crate::inventory::known_data::KnownData;
 use crate::inventory::last_seen::ListLastSeen;
 use crate::model::ServiceId;
 use crate::services::addresses::{self, TakeTurn};

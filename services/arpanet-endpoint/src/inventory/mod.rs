@@ -13,7 +13,7 @@ mod discovered;
 mod downtime;
 pub(crate) mod duplicates;
 mod engine_health;
-mod forecast;
+pub(crate) mod known_data;
 pub(crate) mod last_seen;
 mod local;
 pub(crate) mod lookup;

@@ -83,31 +83,25 @@ pub(super) fn live_restored<'a>(
     cluster: &Cluster,
     inventories: impl Iterator<Item = (NodeAddr, &'a Inventory)>,
 ) -> BTreeSet<ContainerIdBuf> {
-    let stopped =
-        inventories.filter(|(_, inventory)| inventory.info.iter().any(|info| info.is_stopped));
-    let all = stopped.flat_map(|(node, inventory)| {
-        inventory
-            .containers
-            .values()
-            .map(move |known| (node, known))
-    });
-    let serving =
-        all.filter(|(node, known)| known.is_running && has_address(cluster, *node, &known.name));
-    serving.map(|(_, known)| known.id.clone()).collect()
+    let mut serving = BTreeSet::new();
+    for (node, inventory) in inventories.filter(|(_, inventory)| inventory.is_engine_stopped()) {
+        for known in inventory.containers.values() {
+            if known.is_running && has_address(cluster, node, &known.name) {
+                serving.insert(known.id.clone());
+            }
+        }
+    }
+    serving
 }
 
 impl Snapshot {
     pub(super) fn new(cluster: &Cluster, sources: Vec<Source>, removals: Removals) -> Self {
         let members = sources.iter().filter(|source| source.is_member());
         let published = members.map(|member| (member.node, &member.inventory.transfers));
+        let inventories = (sources.iter()).map(|source| (source.node, &*source.inventory));
         Self {
             transfers: Transfers::new(published),
-            live_restored: live_restored(
-                cluster,
-                sources
-                    .iter()
-                    .map(|source| (source.node, &*source.inventory)),
-            ),
+            live_restored: live_restored(cluster, inventories),
             sources,
             removals,
             failover_settings: cluster.failover_settings(),
@@ -119,6 +113,10 @@ impl Snapshot {
 
     pub(super) fn members(&self) -> impl Iterator<Item = &Source> + Clone {
         self.sources.iter().filter(|source| source.is_member())
+    }
+
+    pub(super) fn members_up(&self) -> impl Iterator<Item = &Source> {
+        (self.sources.iter()).filter(|source| source.presence == Presence::Up)
     }
 
     /// Returns the desired states, unless a member has an earlier release.

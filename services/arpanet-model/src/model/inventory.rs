@@ -46,6 +46,11 @@ pub struct Inventory {
 }
 
 impl Inventory {
+    /// See [`EngineInfo::is_stopped`].
+    pub fn is_engine_stopped(&self) -> bool {
+        self.info.as_ref().is_some_and(|info| info.is_stopped)
+    }
+
     /// Whether a container mounts this path as writable.
     pub fn is_mounted(&self, path: &str) -> bool {
         (self.containers.values()).any(|container| container.has_data(DataKind::Path, path))

@@ -1,0 +1,162 @@
+//! Derives the applications from a snapshot of all inventories. Without I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use arpanet_core::NodeAddr;
+use arpanet_core::application::{Applications, Cause, ServingState};
+use arpanet_core::relocation::{FailoverObstacle, ProtectedContainer};
+
+use super::conflicts::{crowded_groups, duplicate_names, duplicate_paths, duplicate_volumes};
+use super::services::{self, Entry};
+use crate::docker::labels;
+use crate::inventory::desired::stand_in;
+use crate::inventory::snapshot::{Presence, Snapshot, Source};
+use crate::inventory::vanished;
+use crate::model::{
+    AnyContainer, Condition, ContainerSummary, DesiredStates, Difference, Place, RunState,
+    Vanished, by_service, rolled_back,
+};
+
+pub(super) fn summarize(snapshot: &Snapshot) -> Applications {
+    let (mut applications, selection) = (Applications::default(), snapshot.select());
+    for member in snapshot.members() {
+        describe_node(&mut applications, member);
+    }
+    let mut entries = Vec::new();
+    for (source, container) in selection.remaining {
+        let (node, name) = (source.node, &container.name);
+        let is_stopped = snapshot.removals.stops(container);
+        if !is_stopped {
+            describe_provisions(&mut applications, node, container);
+        }
+        let condition = match selection.hidden.contains(&(node, name.to_string())) {
+            true => Condition::new(ServingState::Hidden),
+            false if is_stopped => Condition::new(ServingState::Stopped),
+            false => snapshot.condition_of(source, container),
+        };
+        entries.push(Entry::new(node, container, condition));
+    }
+    applications.duplicates = selection.duplicates;
+    applications.duplicates.extend(duplicate_volumes(snapshot));
+    applications.duplicates.extend(duplicate_paths(snapshot));
+    applications.duplicates.extend(duplicate_names(&entries));
+    applications.crowded_groups = crowded_groups(&entries);
+    let inventories = Vec::from_iter(snapshot.members().map(|member| &*member.inventory));
+    for vanished in vanished::unsettled_in(&inventories) {
+        let cause = match vanished.is_given_up {
+            true => Cause::GivenUp,
+            false => Cause::Vanished,
+        };
+        let condition = Condition::caused(ServingState::Lost, cause);
+        entries.push(Entry::new(vanished.node, &vanished.container, condition));
+    }
+    let desired = snapshot.desired();
+    let stand_ins = compare(snapshot, &desired, &mut entries);
+    for (own, condition) in &stand_ins {
+        entries.push(Entry::new(own.node, &own.container, condition.clone()));
+    }
+    applications.rolled_back = rolled_back(&desired);
+    applications.services = services::describe(snapshot, &desired, entries);
+    applications
+}
+
+/// Adds the data of a node, and the state of its engine.
+fn describe_node(applications: &mut Applications, member: &Source) {
+    let (node, inventory) = (member.node, &member.inventory);
+    let data = inventory.local_data();
+    if !data.is_empty() {
+        applications.data.insert(node, data);
+    }
+    let volumes = (inventory.volumes.values()).filter(|volume| !volume.is_shared);
+    let names = BTreeSet::from_iter(volumes.map(|volume| volume.name.clone()));
+    if !names.is_empty() {
+        applications.volumes.insert(node, names);
+    }
+    (applications.stuck_removals).extend(inventory.stuck_removals.values().cloned());
+    let (Some(info), Presence::Up) = (&inventory.info, member.presence) else {
+        return;
+    };
+    if let Some(fault) = info.fault() {
+        applications.engine_faults.insert(node, fault);
+    }
+    let projects = (inventory.containers.values()).filter_map(ContainerSummary::local_project);
+    let projects = BTreeSet::from_iter(projects.map(str::to_owned));
+    // Podman cannot use the networks of the cluster.
+    if !info.is_podman && !projects.is_empty() {
+        applications.local_projects.insert(node, projects);
+    }
+}
+
+/// Adds the memory limit of a container, and its deputies or why it has none.
+fn describe_provisions(
+    applications: &mut Applications,
+    node: NodeAddr,
+    container: &ContainerSummary,
+) {
+    let limit = container.labels().parse::<u64>(labels::MEMORY);
+    if let Some(limit) = limit.filter(|limit| *limit > 0 && container.is_serving()) {
+        let sum = applications.memory_limits.entry(node).or_default();
+        *sum = sum.saturating_add(limit);
+    }
+    if let Some(protection) = container.protection() {
+        let name = container.name.to_string();
+        if let Some(reason) = &protection.obstacle {
+            let obstacle = FailoverObstacle::new(node, name, reason.clone());
+            applications.failover_obstacles.push(obstacle);
+        } else {
+            let protected = ProtectedContainer::new(node, name, protection.deputies.clone());
+            applications.protected.push(protected);
+        }
+    }
+}
+
+/// Marks the containers that differ from their desired state, and returns a [stand-in](stand_in) for each missing replica.
+fn compare(
+    snapshot: &Snapshot,
+    desired: &DesiredStates,
+    entries: &mut [Entry<'_>],
+) -> Vec<(Vanished, Condition)> {
+    let containers = by_service(entries.iter().map(|entry| entry.container));
+    let (mut stand_ins, mut differences) = (Vec::new(), BTreeMap::new());
+    for (name, state) in desired {
+        let own = containers.get(name).map_or(&[][..], Vec::as_slice);
+        let absent = state.absent(own.iter().map(|known| known.number()));
+        for number in absent.filter(|_| !snapshot.lacks_inventories) {
+            // A stopped service of `apply` outlasts a prune of its containers.
+            let condition = match state.should_run(number) {
+                true => Condition::caused(ServingState::Lost, Cause::Missing),
+                false if state.is_applied() => Condition::new(ServingState::Stopped),
+                false => continue,
+            };
+            stand_ins.extend(stand_in(state, number, snapshot.local).zip(Some(condition)));
+        }
+        for difference in state.compare(own) {
+            if let Difference::Stopped(known) | Difference::Outdated(known) = difference {
+                differences.insert(&known.id, difference);
+            }
+        }
+    }
+    for entry in entries {
+        let container = entry.container;
+        let is_moving = || snapshot.transfers.is_moving(container.key());
+        let run_state = || {
+            let state = desired.get(&container.managed_service()?.to_string())?;
+            state.run_state(container.number())
+        };
+        let is_stopped = || {
+            container.place() == Place::Current && matches!(run_state(), Some(RunState::Stopped(_)))
+        };
+        entry.condition = match (differences.get(&container.id), entry.condition.state) {
+            (Some(Difference::Stopped(_)), ServingState::Stopped) if !is_moving() => {
+                Condition::caused(ServingState::Crashed, Cause::StoppedOutside)
+            }
+            (Some(Difference::Outdated(_)), ServingState::Running) => {
+                Condition::caused(ServingState::Running, Cause::Outdated)
+            }
+            // The events of a stop can be lost in a crash of the engine.
+            (None, ServingState::Crashed) if is_stopped() => Condition::new(ServingState::Stopped),
+            _ => continue,
+        };
+    }
+    stand_ins
+}

@@ -16,7 +16,6 @@ mod volumes;
 
 use std::sync::Arc;
 
-use http_body_util::BodyExt;
 use hyper::Method;
 
 use self::compose::command::{self, Commands};
@@ -114,10 +113,5 @@ async fn follow_events(api: &DockerApi, request: Request) -> Result<Response> {
     let project = command::project_of(&filters).filter(|_| client.is_compose());
     let follower = project.map(|project| api.commands.runs.note_follower(project, client));
     let response = events::stream(&api.services.inventories, request).await?;
-    // The closure lives as long as the stream.
-    let keep_follower = move |frame| {
-        let _ = &follower;
-        frame
-    };
-    Ok(response.map(|body| body.map_frame(keep_follower).boxed()))
+    Ok(response::holding(response, follower))
 }

@@ -49,6 +49,10 @@ impl Credentials {
     }
 }
 
+fn header_of(credentials: &RegistryCredentials) -> Option<HeaderValue> {
+    HeaderValue::try_from(credentials.to_docker_header()).ok()
+}
+
 /// Passes a client's pull or push to an engine, and keeps its credentials.
 pub(crate) async fn forward(
     catalog: &ImageCatalog,
@@ -100,17 +104,13 @@ impl ImageCatalog {
         credentials: &RegistryCredentials,
         project: &str,
     ) {
-        let Ok(header) = HeaderValue::try_from(credentials.to_docker_header()) else {
+        let Some(header) = header_of(credentials) else {
             return;
         };
-        if self
-            .credentials
-            .get(name)
-            .is_none_or(|stored| stored == header)
-            || self.ask_registry(name, Some(credentials)).await.is_ok()
-        {
-            self.credentials
-                .insert(name, header, Some((project.to_owned(), Instant::now())));
+        let replaces = (self.credentials.get(name)).is_some_and(|stored| stored != header);
+        if !replaces || self.ask_registry(name, Some(credentials)).await.is_ok() {
+            let owner = (project.to_owned(), Instant::now());
+            self.credentials.insert(name, header, Some(owner));
         }
     }
 
@@ -131,15 +131,11 @@ impl ImageCatalog {
         credentials: Option<&RegistryCredentials>,
     ) -> Result<()> {
         let (engine, mut request) = (&self.site.local, look_up_request(name));
-        if let Some(Ok(header)) =
-            credentials.map(|own| HeaderValue::try_from(own.to_docker_header()))
-        {
+        if let Some(header) = credentials.and_then(header_of) {
             request.headers.insert(AUTH_HEADER, header);
         }
-        engine
-            .within(REGISTRY_TIMEOUT, engine.json(request))
-            .await
-            .map(drop)
+        engine.json_within(REGISTRY_TIMEOUT, request).await?;
+        Ok(())
     }
 
     /// Sends a request to the engine of a node, with the credentials that this node has for an image.

@@ -31,7 +31,6 @@ pub(crate) mod vanished;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::blocking::PersistedValue;
@@ -52,7 +51,7 @@ use crate::error::{Error, Result};
 use crate::images::ImageCatalog;
 use crate::model::{Caller, Capability, EngineInfo};
 use crate::model::{Inventory, Removal, Removals, Stop, Transfer, Transfers, Vanished};
-use crate::transport::{Nodes, Site, state_file};
+use crate::transport::{Nodes, Site, history, state_file};
 
 pub(crate) use self::claims::{Claims, Owner};
 pub(crate) use self::desired::commands::Deferred;
@@ -177,8 +176,7 @@ impl Inventories {
             containers.for_each(|container| container.set_rank(duplicates::UNRANKED));
         }
         let is_engine_starting = reboot::correct(&site, &mut inventory).await;
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        let now = now.as_millis().try_into().unwrap_or_default();
+        let now = history::now().as_millis().try_into().unwrap_or_default();
         let inventories = Arc::new(Self {
             claims: Claims::open(directory).await?,
             major_changes: watch::Sender::default(),

@@ -2,13 +2,12 @@
 
 use arpanet_core::runtime::{ExecInput, ExecOutput, Output, OutputStream};
 use bytes::BytesMut;
-use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 
-use super::{Engine, Request};
+use super::{Engine, Request, response};
 use crate::error::Result;
 
 const CHUNK_BYTES: usize = 32 << 10;
@@ -20,11 +19,7 @@ impl Engine {
         for name in ["stream", "stdin", "stdout", "stderr"] {
             request.query.set(name, true);
         }
-        for (name, value) in [(CONNECTION, "Upgrade"), (UPGRADE, "tcp")] {
-            request
-                .headers
-                .insert(name, HeaderValue::from_static(value));
-        }
+        response::add_upgrade(&mut request.headers);
         let upgraded = hyper::upgrade::on(self.call(request).await?).await;
         Ok(TokioIo::new(
             upgraded.map_err(|error| self.unreachable(&error))?,

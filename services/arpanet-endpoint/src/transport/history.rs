@@ -9,6 +9,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::{Engine, JsonLines, Request};
+use crate::docker::labels;
 
 /// The time limit of each read. An engine whose clock is behind sends its past events at once, but
 /// keeps the stream open until its clock reaches `until`.
@@ -70,7 +71,5 @@ pub(crate) fn timestamp(time: Duration) -> String {
 }
 
 pub(crate) fn now() -> Duration {
-    std::time::SystemTime::UNIX_EPOCH
-        .elapsed()
-        .unwrap_or_default()
+    Duration::from_nanos(labels::now())
 }

@@ -104,9 +104,7 @@ fn action(container: &str, action: impl fmt::Display) -> Request {
 impl Engine {
     /// Sends a request whose response has no result.
     async fn apply(&self, request: Request) -> Result<()> {
-        self.within(CALL_TIMEOUT, self.json(request))
-            .await
-            .map(drop)
+        self.json_within(CALL_TIMEOUT, request).await.map(drop)
     }
 
     /// Fails as [`Fault::Unavailable`] after a time, because the engine can still apply the call.
@@ -121,10 +119,14 @@ impl Engine {
         })
     }
 
+    /// Same as [`json`](Self::json), [`within`](Self::within) a time.
+    pub(crate) async fn json_within(&self, limit: Duration, request: Request) -> Result<Value> {
+        self.within(limit, self.json(request)).await
+    }
+
     /// Returns a description that needs no parameters, such as `/info`.
     pub(crate) async fn get(&self, path: &str) -> Result<Value> {
-        self.within(CALL_TIMEOUT, self.json(Request::get(path)))
-            .await
+        self.json_within(CALL_TIMEOUT, Request::get(path)).await
     }
 
     pub(crate) async fn ping(&self) -> Result<()> {
@@ -132,7 +134,7 @@ impl Engine {
     }
 
     pub(crate) async fn containers(&self, selection: Selection<'_>) -> Result<Vec<Container>> {
-        let list = self.within(CALL_TIMEOUT, self.json(selection.request()));
+        let list = self.json_within(CALL_TIMEOUT, selection.request());
         list.await.map(Container::all)
     }
 
@@ -175,8 +177,8 @@ impl Engine {
         settings: &Settings,
     ) -> Result<Container> {
         let request = Request::post("/containers/create").with_parameters(parameters);
-        let creation = self.json(request.param("name", name).json(settings));
-        match self.within(FILES_TIMEOUT, creation).await {
+        let creation = request.param("name", name).json(settings);
+        match self.json_within(FILES_TIMEOUT, creation).await {
             Err(error) if error.is_conflict() => Err(error.with_fault(Fault::NameInUse)),
             created => created.map(Container::new),
         }
@@ -240,8 +242,8 @@ impl Engine {
     ) -> Result<()> {
         let request = Request::delete(format!("/containers/{container}"));
         let request = request.param("force", options.force);
-        let removal = self.json(request.param("v", options.with_volumes));
-        self.within(FILES_TIMEOUT, removal).await.map(drop)
+        let removal = request.param("v", options.with_volumes);
+        self.json_within(FILES_TIMEOUT, removal).await.map(drop)
     }
 
     /// Returns two samples of what a container uses, which the engine takes a second apart.
@@ -300,8 +302,7 @@ impl Engine {
 
     /// With `force`, the engine ignores the errors of the volume's driver.
     pub(crate) async fn delete_volume(&self, name: &str, force: bool) -> Result<()> {
-        let request = Request::delete(format!("/volumes/{name}"));
-        let removal = self.json(request.param("force", force));
-        self.within(FILES_TIMEOUT, removal).await.map(drop)
+        let removal = Request::delete(format!("/volumes/{name}")).param("force", force);
+        self.json_within(FILES_TIMEOUT, removal).await.map(drop)
     }
 }

@@ -11,7 +11,6 @@ use arpanet_core::cluster::{CallStream, CallTransport};
 use arpanet_core::task::spawn_boxed;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
 use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::header::{CONNECTION, HOST, UPGRADE};
 use hyper::{Method, StatusCode};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -20,8 +19,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::response::{check_status, full_body, incoming_body};
-use super::{Body, EngineHost, Response};
+use super::response::{add_upgrade, check_status, full_body, incoming_body};
+use super::{Body, EngineHost, Request, Response};
 
 /// The route by which an endpoint connects another one to its engine.
 pub(crate) const TUNNEL_PATH: &str = "/arpanet2/engine";
@@ -73,12 +72,9 @@ fn start_http(
 
 async fn open_tunnel(stream: Box<dyn CallStream>) -> io::Result<Box<dyn CallStream>> {
     let (mut sender, connection) = start_http(stream).await?;
-    let request = hyper::Request::post(TUNNEL_PATH)
-        .header(HOST, "docker")
-        .header(CONNECTION, "Upgrade")
-        .header(UPGRADE, "tcp")
-        .body(full_body(""));
-    let request = request.map_err(io::Error::other)?;
+    let mut request = Request::post(TUNNEL_PATH);
+    add_upgrade(&mut request.headers);
+    let request = request.into_http().map_err(io::Error::other)?;
     let upgrade = async move {
         let response = sender.send_request(request).await;
         let response = response.map_err(io::Error::other)?.map(incoming_body);

@@ -3,8 +3,6 @@
 use std::time::Duration;
 
 use arpanet_core::cluster::CallStream;
-use http_body_util::BodyExt;
-use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
 use hyper::{Method, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncWriteExt, BufReader, copy_buf, sink, split};
@@ -44,11 +42,7 @@ pub(crate) async fn forward_holding(
         }));
         return Ok(response);
     }
-    let hold = move |error| {
-        let _ = &guard;
-        error
-    };
-    Ok(response.map(|body| body.map_err(hold).boxed()))
+    Ok(response::holding(response, guard))
 }
 
 /// Connects another endpoint to the engine of this node.
@@ -63,9 +57,7 @@ pub(crate) async fn tunnel(site: &Site, request: Request) -> Result<Response> {
         }
     });
     let mut response = response::empty(StatusCode::SWITCHING_PROTOCOLS);
-    let headers = response.headers_mut();
-    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    headers.insert(UPGRADE, HeaderValue::from_static("tcp"));
+    response::add_upgrade(response.headers_mut());
     Ok(response)
 }
 

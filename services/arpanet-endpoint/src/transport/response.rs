@@ -5,9 +5,9 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
-use hyper::StatusCode;
 use hyper::body::{Frame, Incoming};
-use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, UPGRADE};
+use hyper::{HeaderMap, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -99,6 +99,22 @@ pub(crate) fn ok(value: &Value) -> Response {
 pub(crate) fn json_stream() -> (BodySender, Response) {
     let (sender, body) = streamed_body();
     (sender, with_json_body(StatusCode::OK, body))
+}
+
+/// Adds the headers by which a request or a response turns its connection into a raw stream.
+pub(super) fn add_upgrade(headers: &mut HeaderMap) {
+    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    headers.insert(UPGRADE, HeaderValue::from_static("tcp"));
+}
+
+/// Keeps a value as long as the body of a response.
+pub(crate) fn holding(response: Response, guard: impl Send + Sync + 'static) -> Response {
+    // Unlike `map_frame`, `map_err` keeps the length of the body.
+    let hold = move |error| {
+        let _ = &guard;
+        error
+    };
+    response.map(|body| body.map_err(hold).boxed())
 }
 
 /// The field in which an endpoint gives another one the whole [`Error`]. Version 0.1.3 has only the status and the message.

@@ -6,7 +6,7 @@ use arpanet_client::{DRAINED_REASON, NodeClient};
 use arpanet_core::discovery::Health;
 use arpanet_core::relocation::{MoveEvent, MoveGoal, MoveState};
 use arpanet_core::roster::NodeRef;
-use arpanet_core::{NodeAddr, Result};
+use arpanet_core::{ErrorKind, NodeAddr, Result};
 use clap::Args;
 use itertools::Itertools;
 use serde_json::json;
@@ -81,9 +81,19 @@ async fn drain(
     let address = node_lookup::resolve(context, &args.node).await?;
     let client = context.client()?;
     let losing = last_instances(&client, address).await.unwrap_or_default();
-    match args.close_ingress {
-        true => client.drain_and_close_ingress(address).await?,
-        false => client.drain(address).await?,
+    let drained = match args.close_ingress {
+        true => client.drain_and_close_ingress(address).await,
+        false => client.drain(address).await,
+    };
+    match drained {
+        // The drain applies nevertheless, and the nodes that have got the containers store it.
+        Err(error) if error.kind() == ErrorKind::Exhausted && moved.is_some() => {
+            print_message(
+                "warning: this host has a full disk, so only the other nodes store the drain"
+                    .to_owned(),
+            );
+        }
+        result => result?,
     }
     let node = node_lookup::describe(&args.node, address);
     if !losing.is_empty() {

@@ -1,11 +1,11 @@
 //! Waits for the copies that all engines have of each cluster network.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 use ipnet::Ipv4Net;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::docker::{Container, Json, NETWORK_DRIVER};
@@ -76,6 +76,21 @@ pub(crate) async fn revive(site: &Site, name: &str) -> Result<()> {
         wait_for_cluster(site, name).await?;
     }
     Ok(())
+}
+
+/// Creates a cluster network through the engine of another node, for a node that has no room to store it.
+pub(crate) async fn create_on(
+    site: &Site,
+    engine: &Engine,
+    name: &str,
+    labels: &BTreeMap<String, String>,
+) -> Result<()> {
+    let ipam = json!({"Driver": NETWORK_DRIVER});
+    let body = json!({"Name": name, "Driver": NETWORK_DRIVER, "IPAM": ipam, "Labels": labels});
+    engine
+        .json(Request::post("/networks/create").json(&body))
+        .await?;
+    wait_for_cluster(site, name).await
 }
 
 /// Waits until the cluster has a network that an engine has created.
@@ -176,8 +191,6 @@ pub(crate) fn bridge_feature(body: &Value) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

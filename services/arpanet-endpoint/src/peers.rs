@@ -108,7 +108,7 @@ pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Respo
         ExportVolume(ExportVolume { name }) => backup::send_archive(site, name).await?,
         ImportVolume(import) => site.complete(backup::receive_archive(own_inventories, import)).await?,
 
-        Remember(Remember { key, request }) => builder::remember(site, &key, request).await?,
+        Remember(Remember { key, request }) => builder::remember(inventories, &key, request).await?,
         NoteHook(NoteHook { container }) => store::write(site, Stored::Hook, &container, &true).await?,
         StartAtHome(start) => ports::start_at_home(site, start).await?,
         TakeTurn(turn) => addresses::grant(services, turn).await,

@@ -97,6 +97,11 @@ impl Error {
         Self::new(Fault::Internal, message)
     }
 
+    pub fn disk_full(message: impl Into<String>, node: &str) -> Self {
+        let hint = format!("free disk space on {node}, and repeat the command");
+        Self::new(Fault::DiskFull, message).with_hint(hint)
+    }
+
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
@@ -125,6 +130,10 @@ impl Error {
 
     pub fn is_conflict(&self) -> bool {
         matches!(self.fault, Fault::Conflict | Fault::NameInUse)
+    }
+
+    pub fn is_disk_full(&self) -> bool {
+        self.fault == Fault::DiskFull
     }
 
     pub fn is_unavailable(&self) -> bool {

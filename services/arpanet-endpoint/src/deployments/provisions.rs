@@ -144,7 +144,8 @@ pub(super) fn projects_with_networks(site: &Site) -> Vec<String> {
 }
 
 /// Creates the network of the project if a container needs it. It is not removed as long as the caller has the lease.
-pub(super) async fn hold_network(site: &Site, container: &Settings) -> Result<Lease> {
+pub(super) async fn hold_network(services: &Services, container: &Settings) -> Result<Lease> {
+    let site = &*services.site;
     let project = container.labels().get(labels::PROJECT);
     let lease = site.lock(ClusterLock::Project(project.to_owned())).await?;
     let Some(name) = own_network(container) else {
@@ -164,12 +165,19 @@ pub(super) async fn hold_network(site: &Site, container: &Settings) -> Result<Le
         settings.labels = all
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into();
-        let plumbing = site.cluster.plumbing();
-        let subnet = plumbing.choose_subnet().await?;
-        plumbing.add_network(&name, subnet.net(), settings).await?;
+        let engine = services.inventories.engine_with_room().await;
+        if engine.node == site.local.node {
+            let plumbing = site.cluster.plumbing();
+            let subnet = plumbing.choose_subnet().await?;
+            plumbing.add_network(&name, subnet.net(), settings).await?;
+        } else {
+            networks::create_on(site, &engine, &name, &settings.labels).await?;
+        }
         // The next holder of the lock must know the network. The creation of a container reports an engine that lacks it.
         let nodes = site.nodes();
-        let dockers = nodes.with(|info| !info.is_podman).into_iter();
+        let dockers = nodes
+            .with(|info| !info.is_podman && !info.has_full_disk())
+            .into_iter();
         let engines = dockers.filter_map(|node| nodes.engine(node));
         let arrivals = engines.map(|engine| networks::wait_on(site, engine, &name));
         join_all(Vec::from_iter(arrivals)).await;

@@ -12,7 +12,7 @@ use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyStage, ChangeKind, Deployment, PlannedChange, Update,
 };
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result, label};
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::successors::Neighbours;
@@ -259,7 +259,19 @@ impl Rollout {
         let enlistments = created
             .iter()
             .map(|new| driver.enlist(&new.engine, new.container.id()));
-        let successors = try_join_all(Vec::from_iter(enlistments)).await?;
+        let successors =
+            crate::error::Result::from_iter(join_all(Vec::from_iter(enlistments)).await);
+        if successors
+            .as_ref()
+            .is_err_and(|error| !error.is_unavailable())
+        {
+            // Any node would start those that have their suffix.
+            let removals = created
+                .iter()
+                .map(|new| members::remove(&new.engine, new.container.id()));
+            join_all(Vec::from_iter(removals)).await;
+        }
+        let successors: Vec<Member> = successors?;
         let (members, ()) = tokio::join!(
             driver.roll_out(&successors),
             sidecars::settle(&self.services.inventories, with_sidecars)

@@ -180,7 +180,7 @@ impl Rollout {
         let site = &self.services.site;
         let _network = match replicas.is_empty() {
             true => None,
-            false => Some(provisions::hold_network(site, &self.template.settings).await?),
+            false => Some(provisions::hold_network(&self.services, &self.template.settings).await?),
         };
         let creations = replicas.into_iter().map(|replica| self.create(replica));
         let results: Vec<Result<Created>> = stream::iter(Vec::from_iter(creations))

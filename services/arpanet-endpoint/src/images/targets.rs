@@ -73,6 +73,12 @@ impl Attempts {
         self.first_error.get_or_insert_with(|| error.clone());
     }
 
+    /// Notes a full disk, unless the copy of the image has met it. The request is not the cause, so any number of nodes are tried.
+    pub(crate) fn fail_for_space(&mut self, node: NodeAddr, error: Error) {
+        self.failed_nodes.entry(node).or_insert("has a full disk");
+        self.first_error.get_or_insert(error);
+    }
+
     /// Notes an error of an engine that can have its cause in that node. If several nodes have one, the request is the likely cause.
     pub(crate) fn fail_to_create(&mut self, node: NodeAddr, error: &Error) {
         self.failed_creations += 1;

@@ -103,20 +103,6 @@ pub(crate) fn send(catalog: &Arc<ImageCatalog>, order: ImageSendRequest) -> Stre
     Streamed { response }
 }
 
-fn is_disk_full(error: &Error) -> bool {
-    let message = error.message.to_lowercase();
-    message.contains("no space left") || message.contains("disk quota exceeded")
-}
-
-fn explain(error: Error, engine: &Engine) -> Error {
-    match is_disk_full(&error) {
-        true => error
-            .with_fault(Fault::DiskFull)
-            .with_hint(format!("free disk space on {}", engine.name)),
-        false => error,
-    }
-}
-
 /// Sends the layers of an inspected image that the target lacks. If the target cannot reuse its own
 /// layers, retries with all layers.
 async fn deliver(
@@ -140,7 +126,7 @@ async fn deliver(
             Some(export) => export,
             None => match saved.export.get_or_try_init(save).await {
                 Ok(export) => export,
-                Err(error) => return Report::failed(explain(error, &catalog.site.local), false),
+                Err(error) => return Report::failed(catalog.site.local.explain(error), false),
             },
         };
         let parts = export.archive.parts(skipped);
@@ -154,11 +140,11 @@ async fn deliver(
                 saved.receivers.lock().insert(target.node);
                 return Report::Loaded { id, bytes };
             }
-            Err(error) => error,
+            Err(error) => target.explain(error),
         };
         remove_remains(&export.archive, target).await;
-        if skipped == 0 || is_disk_full(&error) || error.is_unavailable() {
-            return Report::failed(explain(error, target), true);
+        if skipped == 0 || error.is_disk_full() || error.is_unavailable() {
+            return Report::failed(error, true);
         }
         tracing::debug!(%error, target = %target.name, "sending all layers of an image");
         skipped = 0;

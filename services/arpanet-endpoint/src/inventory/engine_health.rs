@@ -7,6 +7,7 @@ use arpanet_core::application::EngineFault;
 use tokio::time::sleep;
 
 use super::Inventories;
+use crate::transport::Engine;
 
 const PING_INTERVAL: Duration = Duration::from_secs(4);
 /// An engine answers a ping without any lock, also under load.
@@ -41,7 +42,7 @@ impl EngineHealth {
 }
 
 pub(super) async fn run(inventories: Arc<Inventories>) {
-    let (site, health) = (&inventories.site, &inventories.health);
+    let site = &inventories.site;
     let pause = |has_failed: bool, interval: Duration| match has_failed {
         true => sleep(RECHECK_INTERVAL),
         false => sleep(interval),
@@ -65,12 +66,32 @@ pub(super) async fn run(inventories: Arc<Inventories>) {
     let probe_disk = async {
         loop {
             sleep(DISK_INTERVAL).await;
-            let directory = health.lock().data_directory.clone();
-            let is_full = !directory.is_empty() && site.host.is_full(&directory).await;
-            record(&inventories, |health| health.is_disk_full = is_full).await;
+            inventories.probe_disk().await;
         }
     };
     tokio::join!(probe_engine, probe_runtime, probe_disk);
+}
+
+impl Inventories {
+    /// Returns whether the engine's disk or that of the state directory is full now. All nodes then have that result.
+    pub(crate) async fn probe_disk(&self) -> bool {
+        let (host, data) = (&self.site.host, self.health.lock().data_directory.clone());
+        let state = self.site.config.state_dir.to_string_lossy();
+        let is_full = !data.is_empty() && (host.is_full(&data).await || host.is_full(&state).await);
+        record(self, |health| health.is_disk_full = is_full).await;
+        is_full
+    }
+
+    /// Returns the engine that gets a new object of the whole cluster: that of this node, or another one if its disk is full.
+    pub(crate) async fn engine_with_room(&self) -> Engine {
+        let (is_full, nodes) = (self.probe_disk().await, self.site.nodes());
+        let mut fits =
+            nodes.with(|info| info.fault().is_none() && !info.is_podman && !info.is_hidden);
+        fits.remove(&self.site.local.node);
+        let mut others = fits.into_iter().filter_map(|node| nodes.engine(node));
+        let other = others.next().filter(|_| is_full);
+        other.unwrap_or(&self.site.local).clone()
+    }
 }
 
 async fn record(inventories: &Inventories, change: impl FnOnce(&mut EngineHealth)) {

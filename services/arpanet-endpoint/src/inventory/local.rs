@@ -196,6 +196,19 @@ impl LocalInventory {
             false => [unchanged, engine.containers(Selection::Ids(&ids)).await?].concat(),
         };
         list.retain(|listed| !listed.is_unlisted());
+        // An engine with a full disk keeps listing a stopped container as running.
+        for listed in list.iter_mut().filter(|listed| listed.is_running()) {
+            let (id, known) = (listed.id(), self.inventory.containers.get(listed.id()));
+            let was_stopped =
+                self.stops.contains_key(id) && known.is_some_and(|own| !own.is_running);
+            if (was_stopped || matches!(settled.get(id), Some(Some(own)) if !own.is_running()))
+                && inspect(inventories, id)
+                    .await?
+                    .is_some_and(|own| !own.is_running())
+            {
+                listed.json["State"] = "exited".into();
+            }
+        }
         (inventories.last_seen.lock()).update(|id| changes.concerns(id), &list);
         let data = Vec::from_iter(list.iter().map(Container::data));
         let networks = match data.iter().all(Vec::is_empty) {

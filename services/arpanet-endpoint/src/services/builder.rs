@@ -10,16 +10,17 @@ use crate::docker::{
     ApiVersion, Container, ContainerIdBuf, ContainerKey, ContainerKeyBuf, ContainerName, Endpoints,
     Settings,
 };
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::files::uploads::{self, Upload};
 use crate::images::local::{Content, LocalImage};
+use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Caller, image_labels};
 use crate::networks;
 use crate::transport::store::{self, Stored};
 use crate::transport::{Engine, Parameters, RemovalOptions, Site, peer_requests};
 
 peer_requests! {
-    /// Stores the request for the container with this key, which the node is about to get.
+    /// Stores the request for the container with this key, which the node is about to get. Fails if its disk is nearly full.
     POST "containers/remember" since KEEPERS: Remember(key: ContainerKeyBuf; request: StoredRequest) -> ();
     /// Records that a hook has run a command in the container with this id.
     POST "containers/hook" since KEEPERS: NoteHook(container: ContainerIdBuf) -> ();
@@ -39,10 +40,11 @@ pub(crate) struct StoredRequest {
 
 /// Handles [`Remember`].
 pub(crate) async fn remember(
-    site: &Site,
+    inventories: &Inventories,
     key: &ContainerKey,
     mut request: StoredRequest,
 ) -> Result<()> {
+    let site = &*inventories.site;
     let mut names = request.settings.mounted_images();
     names.insert(request.settings.image().to_owned());
     names.retain(|name| !request.images.contains_key(name));
@@ -50,7 +52,12 @@ pub(crate) async fn remember(
         let id = site.local.image_id(&name).await?;
         request.images.insert(name, id);
     }
-    store::write(site, Stored::Request, key.as_str(), &request).await
+    let stored = store::write(site, Stored::Request, key.as_str(), &request).await;
+    let node = &site.local.name;
+    match inventories.probe_disk().await {
+        true => Err(Error::disk_full(format!("{node} has a full disk"), node)),
+        false => stored,
+    }
 }
 
 /// Returns the request of a container of this node, unless that is older than version 0.1.4.
@@ -65,7 +72,9 @@ pub(super) async fn stored_request(site: &Site, container: &Container) -> Option
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// A client has requested it. If it `is_kept`, it is protected from a prune until its start.
-    Request { is_kept: bool },
+    ///
+    /// Unless it `needs_room`, it may use the last space of a disk that is nearly full.
+    Request { is_kept: bool, needs_room: bool },
     /// It takes over from a container of another node.
     Succession,
     /// A prune has removed it. Its spare and its stored request still exist.
@@ -104,10 +113,20 @@ impl Blueprint<'_> {
             _ => settings.take_further_endpoints(),
         };
         let creation = engine.create(self.name, self.parameters, &settings);
-        let (created, ()) = tokio::join!(creation, self.remember(engine, complete));
+        let (created, remembered) = tokio::join!(creation, self.remember(engine, complete));
         let created = created?;
         let id = created.id();
         let completed = async {
+            // The last space can suffice for the creation, and not for the start.
+            if !matches!(
+                self.purpose,
+                Purpose::Request {
+                    needs_room: false,
+                    ..
+                }
+            ) {
+                remembered?;
+            }
             // The default runtime can have changed since the placement. A restored container keeps its runtime, which its start checks.
             if self.purpose != Purpose::Restoration && self.settings.egress().is_some() {
                 runtimes::check(engine, &engine.inspect(id).await?).await?;
@@ -118,7 +137,9 @@ impl Blueprint<'_> {
             uploads::replay(site, id, self.uploads).await?;
             match self.purpose {
                 // If this failed unnoticed, nothing would keep the volumes after the removal of the predecessor.
-                Purpose::Request { is_kept: true } | Purpose::Succession => engine.keep(id).await,
+                Purpose::Request { is_kept: true, .. } | Purpose::Succession => {
+                    engine.keep(id).await
+                }
                 _ => Ok(()),
             }
         };
@@ -146,10 +167,10 @@ impl Blueprint<'_> {
         Ok(settings)
     }
 
-    /// A full disk or an earlier release must not fail a creation. A move then uses the inspection.
-    async fn remember(&self, engine: &Engine, settings: Settings) {
+    /// Fails only for a full disk. Without a stored request, as on an earlier release, a move uses the inspection.
+    async fn remember(&self, engine: &Engine, settings: Settings) -> Result<()> {
         if self.purpose == Purpose::Restoration {
-            return;
+            return Ok(());
         }
         let image = |own: &LocalImage| (self.settings.image().to_owned(), own.local_id.clone());
         let request = StoredRequest {
@@ -158,6 +179,7 @@ impl Blueprint<'_> {
             images: BTreeMap::from_iter(self.image.map(image)),
         };
         let key = self.settings.labels().key();
-        let _ = engine.ask(Remember::with(key, &request)).await;
+        let failure = engine.ask(Remember::with(key, &request)).await.err();
+        failure.filter(Error::is_disk_full).map_or(Ok(()), Err)
     }
 }

@@ -16,7 +16,7 @@ use crate::docker::{Container, ContainerKeyBuf, labels};
 use crate::error::{Error, Fault, Result};
 use crate::files::{FileBundle, copies};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, Found, Place, Removal, ServiceId};
+use crate::model::{AnyContainer, EngineInfo, Found, Place, Removal, ServiceId};
 use crate::networks;
 use crate::transport::{
     ClusterLock, Engine, Lease, RETRY_INTERVAL, RemovalOptions, Site, retry_if_missing,
@@ -140,6 +140,16 @@ async fn place_and_create(
         true => retry_if_missing(attempt).await,
         false => attempt().await,
     };
+    // A node with a full disk can also lack a new network. It has reported its disk by the end of the wait for that.
+    let is_full = (services.site.nodes().info(target.node)).is_some_and(EngineInfo::has_full_disk);
+    if let Err(error) = &created
+        && (error.is_disk_full() || (is_full && error.fault == Fault::Conflict))
+    {
+        let (name, node) = (plan.replica(), &target.name);
+        let message = format!("{name} needs {node}, which has a full disk");
+        let (attempts, error) = (&survey.image.attempts, Error::disk_full(message, node));
+        attempts.lock().fail_for_space(target.node, error);
+    }
     services.creations.lock().retain_mut(|creation| {
         let is_own = creation.placed.key == key;
         if is_own {
@@ -168,18 +178,23 @@ async fn apply(
     for image in [&survey.image].into_iter().chain(mounted_images) {
         services.images.provide(image, target).await?;
     }
-    match (&plan.files, &survey.last_copies) {
-        (Some(files), Some(bundle)) => bundle.provide(target, files).await?,
-        (Some(files), None) => copies::provide(&services.copies, target, files).await?,
-        (None, _) => {}
+    if let Some(files) = &plan.files {
+        let copied = match &survey.last_copies {
+            Some(bundle) => bundle.provide(target, files).await,
+            None => copies::provide(&services.copies, target, files).await,
+        };
+        copied.map_err(|error| target.explain(error))?;
     }
     // The copies can take minutes. Without the locks, another client could have taken the name or placed a volume meanwhile.
     lease.check()?;
     let local_image = survey.image.local_on(target.node);
     let local_image = local_image.filter(|local| local.content == survey.image.latest.content);
+    // The placement chooses a node that it knows as full only as the last resort. No running container may stop for that.
+    let is_last_resort = (survey.nodes.info(target.node)).is_some_and(EngineInfo::has_full_disk);
     let blueprint = Blueprint {
         purpose: Purpose::Request {
             is_kept: plan.is_kept,
+            needs_room: plan.is_kept || !is_last_resort,
         },
         name: &plan.name,
         parameters: &survey.facts.request.parameters,
@@ -199,7 +214,7 @@ async fn apply(
             undo(services, target, plan, &error).await?;
             // An engine that hangs can have created the volumes, which must not exist twice.
             let hangs = target.hangs() && plan.volumes.is_empty();
-            if hangs || matches!(error.fault, Fault::Internal | Fault::DiskFull) {
+            if hangs || error.fault == Fault::Internal {
                 let attempts = &survey.image.attempts;
                 attempts.lock().fail_to_create(target.node, &error);
             }

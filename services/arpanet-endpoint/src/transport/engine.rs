@@ -19,7 +19,7 @@ use super::pool::Pool;
 use super::response::{check_status, read_body};
 use super::{Recent, Request, Response, Route};
 use crate::docker::ApiVersions;
-use crate::error::{Error, Result};
+use crate::error::{Error, Fault, Result};
 use crate::model::Capability;
 
 /// The prefix of the routes that an endpoint serves to other endpoints.
@@ -181,7 +181,17 @@ impl Engine {
     /// Sends a request. An error status becomes an error with the node's name.
     pub(crate) async fn call(&self, request: Request) -> Result<Response> {
         let checked = check_status(self.send(request).await?).await;
-        checked.map_err(|error| error.on_node(&self.name))
+        checked.map_err(|error| self.explain(error).on_node(&self.name))
+    }
+
+    /// Gives an error of this node the fault [`Fault::DiskFull`] if that is its cause. Engines report that only in their text.
+    pub(crate) fn explain(&self, error: Error) -> Error {
+        let message = error.message.to_lowercase();
+        let is_full = message.contains("no space left") || message.contains("disk quota exceeded");
+        match is_full && error.fault == Fault::Internal {
+            true => Error::disk_full(error.message, &self.name),
+            false => error,
+        }
     }
 
     /// Same as [`call`](Self::call), and returns the body. An empty one is `null`.

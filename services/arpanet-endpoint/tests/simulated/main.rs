@@ -20,6 +20,7 @@ mod everyday_calls;
 mod failover;
 mod files;
 mod forecast;
+mod full_disks;
 mod global;
 mod groups;
 mod image_labels;

@@ -5,7 +5,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use arpanet_core::application::EngineFault;
 use arpanet_core::cluster::NodeStatus;
 use arpanet_core::{NodeAddr, label};
 use serde::{Deserialize, Serialize};
@@ -47,7 +46,7 @@ const FILTERS: &[Filter] = &[
         obstacle.filter(|_| demands.purpose != Purpose::Derivation)
     },
     |host, demands| {
-        let is_full = host.info.as_ref()?.fault() == Some(EngineFault::DiskFull);
+        let is_full = host.info.as_ref()?.has_full_disk();
         let impairment = host.candidate.impairment.clone();
         impairment.filter(|_| is_full && demands.purpose == Purpose::Succession)
     },

@@ -54,9 +54,13 @@ impl<'a> Replica<'a> {
 
     /// Returns the step for a container that is ready.
     fn hand_over(&self, ready: &'a Member) -> Step<'a> {
-        match self.find(Place::Current) {
-            Some(current) => (current, Action::Rename(Place::Old)),
-            None => (ready, Action::Rename(Place::Current)),
+        // If its engine has had no room to rename a predecessor, only its removal frees the name.
+        let mut members = self.members.iter();
+        let holder = members.find(|own| own.name == own.replica && own.id != ready.id);
+        match (self.find(Place::Current), holder) {
+            (Some(current), _) => (current, Action::Rename(Place::Old)),
+            (None, Some(holder)) => discard(holder),
+            (None, None) => (ready, Action::Rename(Place::Current)),
         }
     }
 }

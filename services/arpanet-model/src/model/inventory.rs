@@ -163,6 +163,10 @@ impl EngineInfo {
         matches!(self.fault(), None | Some(EngineFault::DiskFull))
     }
 
+    pub fn has_full_disk(&self) -> bool {
+        self.fault() == Some(EngineFault::DiskFull)
+    }
+
     pub fn capability(&self) -> Capability {
         match self.published_capability {
             Some(capability) => capability,

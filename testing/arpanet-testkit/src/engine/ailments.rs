@@ -16,9 +16,12 @@ pub enum Ailment {
     RuntimeHung,
     /// It handles each request after this time, except for pings.
     Slow(Duration),
-    /// It creates no container.
+    /// As Docker, it creates, starts, renames and updates no container, and loads and tags no image.
+    /// It stops and removes containers, but lists a stopped one as running.
     DiskFull,
-    /// The same, although its disk has room.
+    /// Its host reports a full disk, and it creates containers with the last space, but it starts none.
+    DiskNearlyFull,
+    /// It creates no container, although its disk has room.
     BrokenStorage,
 }
 
@@ -50,6 +53,20 @@ impl EngineState {
     /// Sets the ailment of the engine, or lets it recover.
     pub fn set_ailment(&mut self, ailment: Option<Ailment>) {
         self.ailment.send_replace(ailment);
+    }
+
+    /// Whether a request with this path fails for lack of space.
+    pub(super) fn lacks_space_for(&self, path: &str) -> bool {
+        let (object, action) = path.rsplit_once('/').unwrap_or_default();
+        match (self.ailment(), action) {
+            (Some(Ailment::DiskFull), "create") => object == "/containers",
+            (Some(Ailment::DiskFull), "rename" | "update" | "load" | "tag") => true,
+            (Some(Ailment::DiskFull | Ailment::DiskNearlyFull), "start") => {
+                let container = self.find(object.trim_start_matches("/containers/"));
+                container.is_some_and(|own| !own.is_running())
+            }
+            _ => false,
+        }
     }
 
     /// Returns the ailment of the engine.

@@ -45,6 +45,8 @@ pub struct Container {
     runtime: Option<String>,
     pub(super) mounts: Vec<Value>,
     exit_code: i64,
+    /// Whether it has stopped while the disk was full, and nothing has stored its state since.
+    is_listed_as_running: bool,
     /// The starts by its restart policy since the last one by a request.
     restart_count: u64,
     created: SystemTime,
@@ -115,7 +117,11 @@ impl Container {
     }
 
     fn listed(&self) -> Value {
-        let status = match self.state {
+        let state = match self.is_listed_as_running {
+            true => "running",
+            false => self.state,
+        };
+        let status = match state {
             "running" if self.is_unhealthy => "Up 1 second (unhealthy)".to_owned(),
             "running" if self.is_starting => "Up 1 second (health: starting)".to_owned(),
             "running" => "Up 1 second".to_owned(),
@@ -126,7 +132,7 @@ impl Container {
         json!({
             "Id": self.id, "Names": [format!("/{}", self.name)], "Image": self.body["Image"], "ImageID": self.image, "Labels": self.body["Labels"],
             "Created": self.created.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs(),
-            "State": self.state, "Status": status, "Mounts": self.mounts, "NetworkSettings": self.networks(),
+            "State": state, "Status": status, "Mounts": self.mounts, "NetworkSettings": self.networks(),
         })
     }
 
@@ -249,8 +255,9 @@ impl EngineState {
             }
             "rename" => {
                 let name = self.free_name(&request.query["name"])?;
-                let earlier =
-                    std::mem::replace(&mut self.containers.get_mut(id).unwrap().name, name.clone());
+                let container = self.containers.get_mut(id).unwrap();
+                let earlier = std::mem::replace(&mut container.name, name.clone());
+                container.is_listed_as_running = false;
                 self.emit(
                     "container",
                     "rename",
@@ -293,10 +300,8 @@ impl EngineState {
     }
 
     fn create(&mut self, request: &Request) -> Outcome {
-        match self.ailment() {
-            Some(Ailment::DiskFull) => return Err((500, "no space left on device".to_owned())),
-            Some(Ailment::BrokenStorage) => return Err((500, "input/output error".to_owned())),
-            _ => {}
+        if self.ailment() == Some(Ailment::BrokenStorage) {
+            return Err((500, "input/output error".to_owned()));
         }
         let (mut body, id) = (request.body.clone(), self.new_id());
         let image = self
@@ -380,6 +385,7 @@ impl EngineState {
             is_expected: true,
             is_unhealthy: false,
             exit_code: 0,
+            is_listed_as_running: false,
             restart_count: 0,
             created: SystemTime::now() - self.clock_delay,
             started: SystemTime::UNIX_EPOCH,
@@ -395,7 +401,7 @@ impl EngineState {
         (container.state, container.started, container.exit_code) =
             ("running", SystemTime::now(), 0);
         (container.is_expected, container.is_unhealthy) = (true, false);
-        container.restart_count = 0;
+        (container.restart_count, container.is_listed_as_running) = (0, false);
         container.exit.send_replace(None);
         for source in container.sources().filter(|_| !container.is_keeper()) {
             self.content.entry(source.to_owned()).or_default();
@@ -464,8 +470,10 @@ impl EngineState {
 
     fn kill(&mut self, id: &str, signal: i64) {
         self.emit_container("kill", id, Some(signal));
+        let is_full = self.ailment() == Some(Ailment::DiskFull);
         let container = self.containers.get_mut(id).unwrap();
         container.end(128 + signal);
+        container.is_listed_as_running = is_full;
         container.is_expected = false;
         self.emit_container("die", id, None);
     }

@@ -248,7 +248,10 @@ impl EngineHost for FakeHost {
     }
 
     fn is_full<'a>(&'a self, _: &'a str) -> BoxFuture<'a, bool> {
-        Box::pin(async { self.engine.state().ailment() == Some(Ailment::DiskFull) })
+        let ailment = self.engine.state().ailment();
+        Box::pin(
+            async move { matches!(ailment, Some(Ailment::DiskFull | Ailment::DiskNearlyFull)) },
+        )
     }
 
     fn resolve<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {

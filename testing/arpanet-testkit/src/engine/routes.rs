@@ -143,6 +143,7 @@ fn answer(
         _ if version > state.version => {
             Err((400, format!("client version 1.{version} is too new")))
         }
+        _ if state.lacks_space_for(path) => Err((500, "no space left on device".to_owned())),
         ("GET", ["events"]) => return hyper::Response::new(state.stream_events(request)),
         ("HEAD", ["containers", id, "archive"]) if let Some(container) = state.find(id) => {
             let stat = EngineState::stat(container, &request.query["path"]).to_string();

@@ -7,10 +7,12 @@ use super::drivers;
 use super::ids::cluster_id;
 use crate::docker::{Json, NETWORK_DRIVER};
 use crate::error::{Error, Result};
+use crate::inventory::Inventories;
 use crate::networks::{bridge_feature, copies_of, has_default_ipam, wait_for_cluster};
-use crate::transport::{ClusterLock, Engine, Request, Response, Site, response};
+use crate::transport::{ClusterLock, Engine, Request, Response, response};
 
-pub(super) async fn create(site: &Site, mut request: Request) -> Result<Response> {
+pub(super) async fn create(inventories: &Inventories, mut request: Request) -> Result<Response> {
+    let site = &*inventories.site;
     let mut body = request.take_json().await?;
     let (name, nodes) = (body.field("Name").text().to_owned(), site.nodes());
     let _lock = site.lock(ClusterLock::Network(name.clone())).await?;
@@ -34,7 +36,11 @@ pub(super) async fn create(site: &Site, mut request: Request) -> Result<Response
     if is_cluster_network && has_default_ipam(&body) {
         drivers::replace_ipam_driver(&mut body);
     }
-    let mut created = site.local.json(request.json(&body)).await?;
+    let engine = match is_cluster_network {
+        true => inventories.engine_with_room().await,
+        false => site.local.clone(),
+    };
+    let mut created = engine.json(request.json(&body)).await?;
     if let Some(feature) = warning {
         let node = &site.local.name;
         let text = format!(

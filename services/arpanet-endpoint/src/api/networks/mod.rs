@@ -27,7 +27,7 @@ pub(crate) async fn route(inventories: &Inventories, request: Request) -> Result
     let (network, action) = path.rsplit_once('/').unwrap_or((path, ""));
     match (method.as_str(), path, action) {
         ("GET", "", _) => Ok(response::ok(&list(site, request).await?.into())),
-        ("POST", "create", _) => create::create(site, request).await,
+        ("POST", "create", _) => create::create(inventories, request).await,
         ("POST", "prune", _) => prune(site, &request).await,
         ("POST", _, "connect" | "disconnect") => {
             connect(inventories, network, action, request).await

@@ -88,7 +88,11 @@ async fn create(inventories: &Inventories, mut request: Request) -> Result<Respo
     if is_pending {
         *body.field_mut("Name") = format!("{name}{PENDING_SUFFIX}").into();
     }
-    let created = site.local.json(request.json(&body)).await;
+    let engine = match is_pending {
+        true => inventories.engine_with_room().await,
+        false => site.local.clone(),
+    };
+    let created = engine.json(request.json(&body)).await;
     let created = created.map_err(without_suffix)?;
     if !is_pending {
         site.local.announce(&[]).await?;

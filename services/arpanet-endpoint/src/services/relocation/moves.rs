@@ -121,7 +121,8 @@ pub(crate) async fn move_containers(
         for job in jobs.iter().take_while(|_| !events.is_closed()) {
             // Each job checks its containers again, so the plan can outlast the loss of the lock.
             let _ = lease.renew(&inventories.site).await;
-            job.run(&inventories, &events).await;
+            job.run(&inventories, &events, target.is_none().then(Vec::new))
+                .await;
         }
     });
     Ok(receiver)
@@ -244,7 +245,31 @@ impl Job {
         })
     }
 
-    async fn run(&self, inventories: &Inventories, events: &Events) {
+    /// Plans the move for a node that is not among those that have turned out to be `full`. Volumes are measured before their move.
+    async fn plan_again(&self, inventories: &Inventories, full: &[NodeAddr]) -> Option<Self> {
+        let (mut hosts, first) = (
+            survey::take(inventories, false).await.ok()?,
+            &self.party[0].0,
+        );
+        for host in hosts
+            .iter_mut()
+            .filter(|host| full.contains(&host.candidate.address))
+        {
+            survey::exclude(host, "has a full disk");
+        }
+        let mut planner = Planner::new(&hosts);
+        planner.moves_jobs = true;
+        planner.relocate(None, |_, movable| movable.id == first.id);
+        Self::new(planner.moves.first()?)
+    }
+
+    /// `full` has the targets that have had no room. It is `None` if the operator has chosen the target.
+    async fn run(
+        &self,
+        inventories: &Inventories,
+        events: &Events,
+        mut full: Option<Vec<NodeAddr>>,
+    ) {
         let report = |plan: &MoveEvent, state, detail, hint| {
             let mut event = plan.clone();
             (event.state, event.detail, event.hint) = (state, detail, hint);
@@ -263,6 +288,15 @@ impl Job {
             true => self.transfer(&inventories.site, progress).await,
             false => self.replace(inventories, &first.id).await,
         };
+        if let Some(full) = full
+            .as_mut()
+            .filter(|_| result.as_ref().is_err_and(Error::is_disk_full))
+        {
+            full.push(self.to);
+            if let Some(other) = self.plan_again(inventories, full).await {
+                return Box::pin(other.run(inventories, events, Some(full.clone()))).await;
+            }
+        }
         for (movable, plan) in &self.party {
             let warning = movable.has_hook.then(|| HOOK_WARNING.to_owned());
             match result.clone() {

@@ -54,7 +54,7 @@ pub(super) async fn take(inventories: &Inventories, with_volumes: bool) -> Resul
     Ok(hosts)
 }
 
-fn exclude(host: &mut Host, obstacle: &str) {
+pub(super) fn exclude(host: &mut Host, obstacle: &str) {
     host.candidate.obstacle.get_or_insert(obstacle.to_owned());
 }
 

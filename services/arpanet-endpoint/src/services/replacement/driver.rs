@@ -12,11 +12,11 @@ use super::launch::{LaunchPlan, Verdict};
 use super::listing::{self, Listing};
 use super::retirement::Retire;
 use super::{members, monitor, readiness};
-use crate::decisions::steps::{Action, Situation};
+use crate::decisions::steps::{Action, Situation, Step};
 use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKey};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, Defect, Generation, Member, Order, Place, ServiceId};
+use crate::model::{AnyContainer, Defect, EngineInfo, Generation, Member, Order, Place, ServiceId};
 
 use crate::services::revisions::recorder::RecordFailure;
 use crate::transport::{ClusterLock, Engine, Lease, RETRY_INTERVAL, Site, outlast_prunes};
@@ -50,6 +50,17 @@ pub(super) async fn deploy(
 /// Returns the container with a key, if it has the name of its replica.
 fn find_current<'a>(members: &'a [Member], key: &ContainerKey) -> Option<&'a Member> {
     (members.iter()).find(|member| member.key == key && member.place == Place::Current)
+}
+
+/// Whether a container can enter a place without the name for that, which its engine has no room to store.
+///
+/// A predecessor does not leave for a successor on the same full disk. It gets no traffic again without its replica's name.
+fn can_keep_name(member: &Member, place: Place, situation: Situation<'_>) -> bool {
+    let is_heir = |own: &Member| own.succeeds(member) && own.node == member.node;
+    match (member.place, place) {
+        (Place::Current, Place::Old) => !situation.members.iter().any(is_heir),
+        _ => place != Place::Next || member.name == member.replica,
+    }
 }
 
 /// A generation that has been rolled back.
@@ -179,9 +190,25 @@ impl<'a> Driver<'a> {
         };
         let message = format!("the new version of {service} was rolled back{exception}: {cause}");
         Error {
-            hint: failure.hint.map(str::to_owned),
+            hint: self
+                .restart_hint(members)
+                .or(failure.hint.map(str::to_owned)),
             ..Error::new(Fault::RolledBack, message)
         }
+    }
+
+    /// Returns the hint for a predecessor that could not start again, because its disk is full.
+    fn restart_hint(&self, members: &[Member]) -> Option<String> {
+        let nodes = self.site.nodes();
+        let down = members.iter().find(|own| {
+            matches!(self.verdicts.get(&own.id), Some(Err(_)))
+                && !own.is_running
+                && nodes.info(own.node).is_some_and(EngineInfo::has_full_disk)
+        })?;
+        let (name, node) = (&down.name, nodes.name(down.node));
+        Some(format!(
+            "{name} could not start again; free disk space on {node}, and run docker start {name}"
+        ))
     }
 
     /// Lets a successor that a move or a failover has created under a temporary name replace its predecessor.
@@ -192,9 +219,12 @@ impl<'a> Driver<'a> {
         self.listing.expected.insert(engine.node);
         let key = self.enlist(engine, id).await?.key;
         let members = self.run(Some(&key)).await?;
-        match self.failure {
+        match &self.failure {
             _ if find_current(&members, &key).is_some() => Ok(()),
-            Some(failure) => Err(Error::conflict(failure.cause)),
+            Some(failure) => Err(Error {
+                hint: self.restart_hint(&members),
+                ..Error::conflict(&failure.cause)
+            }),
             None => Err(Error::conflict(
                 "a client has stopped or replaced it meanwhile",
             )),
@@ -278,13 +308,50 @@ impl<'a> Driver<'a> {
             if let Err(error) = result {
                 self.listing.forget();
                 let since = failing_since.insert(earlier_failure.unwrap_or_else(Instant::now));
-                if since.elapsed() > RETRY_TIME {
+                let is_overdue = since.elapsed() > RETRY_TIME;
+                // The first of two renamings can have succeeded, which only the next list shows.
+                if (is_overdue || (error.is_disk_full() && earlier_failure.is_some()))
+                    && self.fail_successor((member, action), &members, &error)
+                {
+                    failing_since = None;
+                } else if is_overdue {
                     return Err(error);
                 }
                 tracing::debug!(%error, container = member.name.as_str(), ?action, "a step of a deploy has failed");
                 sleep(RETRY_INTERVAL).await;
             }
         }
+    }
+
+    /// Fails the successor whose handover cannot continue, because it would otherwise take over by itself later. Returns whether it has.
+    ///
+    /// A successor stays if it has no predecessor to return to: after a failover, and after a start on data.
+    fn fail_successor(
+        &mut self,
+        (member, action): Step,
+        members: &[Member],
+        error: &Error,
+    ) -> bool {
+        let has_used_data = |next: &Member| {
+            let has_started = |own: &Member| own.generation == next.generation && own.has_started;
+            next.generation.order == Order::DeployOnData && members.iter().any(has_started)
+        };
+        let is_successor =
+            |own: &&Member| own.replica == member.replica && own.place == Place::Next;
+        let returning = (action == Action::Rename(Place::Next)).then_some(member);
+        let Some(next) = returning.or(members.iter().rfind(is_successor)) else {
+            return false;
+        };
+        let verdict = Err(format!("could not take over: {}", error.message));
+        !error.is_unavailable()
+            && next.generation.order != Order::Failover
+            && !has_used_data(next)
+            && !matches!(self.verdicts.insert(next.id.clone(), verdict), Some(Err(_)))
+    }
+
+    /// Whether a container still lacks the name of its place, because its disk is full.
+    pub(super) fn has_pending_names(&self) -> bool {
+        !self.listing.unnamed_places.is_empty()
     }
 
     fn has_failed(&self, generation: u64) -> bool {
@@ -342,7 +409,15 @@ impl<'a> Driver<'a> {
                     }
                     self.verdicts.extend(verdict.map(|it| (own.id.clone(), it)));
                 }
-                Err(error) => outcome = outcome.and(Err(error)),
+                Err(error) => match action {
+                    Action::Rename(place)
+                        if error.is_disk_full() && can_keep_name(own, place, situation) =>
+                    {
+                        self.listing.unnamed_places.insert(own.id.clone(), place);
+                        self.listing.forget();
+                    }
+                    _ => outcome = outcome.and(Err(error)),
+                },
             }
         }
         outcome
@@ -362,6 +437,7 @@ impl<'a> Driver<'a> {
                 let plan = LaunchPlan::new(self.site, member, situation.members);
                 return plan.send(self.inventories, engine).await.map(Some);
             }
+            Action::Rename(place) if member.name == member.name_in(place) => {}
             Action::Rename(place) => {
                 let mut renamings = vec![(member, place)];
                 if let Some(heir) = situation.local_heir((member, action)) {
@@ -370,6 +446,9 @@ impl<'a> Driver<'a> {
                     renamings.push((heir, Place::Current));
                 }
                 members::rename_all(engine, &renamings).await?;
+            }
+            Action::Retire if self.listing.unnamed_places.contains_key(&member.id) => {
+                members::withdraw(self.inventories, engine, &member.id).await?;
             }
             Action::Retire => engine.ask(Retire::with(&member.id)).await?,
             Action::Remove => {

@@ -7,6 +7,7 @@ use arpanet_core::application::Cause;
 use futures_util::future::join_all;
 
 use crate::decisions::steps::Action;
+use crate::docker::ContainerIdBuf;
 use crate::error::Result;
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Capability, ContainerSummary, Defect, Member, Place, ServiceId};
@@ -22,6 +23,10 @@ pub(super) struct Listing {
     pub(super) expected: BTreeSet<NodeAddr>,
     /// The nodes whose inventories count as their lists. `None` unless the caller has allowed that.
     trusted: Option<BTreeSet<NodeAddr>>,
+    /// The places that the names of containers do not show, because their engines have had no room to rename them.
+    pub(super) unnamed_places: BTreeMap<ContainerIdBuf, Place>,
+    /// The containers that a step has stopped. An engine with a full disk keeps listing them as running.
+    stopped: BTreeSet<ContainerIdBuf>,
 }
 
 impl Listing {
@@ -68,6 +73,11 @@ impl Listing {
 
     /// Records a step that has succeeded.
     pub(super) fn apply(&mut self, member: &Member, action: Action) {
+        match action {
+            Action::Retire => _ = self.stopped.insert(member.id.clone()),
+            Action::Rename(_) | Action::Remove => _ = self.unnamed_places.remove(&member.id),
+            Action::Launch => {}
+        }
         let Some(members) = self.by_node.get_mut(&member.node) else {
             return;
         };
@@ -142,7 +152,12 @@ impl Listing {
                     && !removals.covers(listed)
                     && !engine.has_removed(listed).await
                 {
-                    members.push(Member::live(engine.node, listed));
+                    let mut member = Member::live(engine.node, listed);
+                    if member.is_running && self.stopped.contains(&member.id) {
+                        let inspected = engine.inspect(&member.id).await;
+                        member.is_running = inspected.map_or(true, |own| own.is_running());
+                    }
+                    members.push(member);
                 }
             }
             self.expected
@@ -160,6 +175,9 @@ impl Listing {
                 member.serves_unseen = lost.serves;
                 members.push(member);
             }
+        }
+        for member in &mut members {
+            member.place = *self.unnamed_places.get(&member.id).unwrap_or(&member.place);
         }
         mark_broken(&nodes, &mut members, is_thorough).await;
         Ok(members)

@@ -7,8 +7,9 @@ use crate::docker::{ContainerId, ContainerIdBuf, ContainerNameBuf, Status};
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::{Capability, Member, Place, Removal};
+use crate::services::start::Inspected;
 use crate::transport::requests::Refresh;
-use crate::transport::{Engine, RemovalOptions, peer_requests};
+use crate::transport::{Engine, Parameters, RemovalOptions, Verb, peer_requests};
 
 peer_requests! {
     /// Renames containers of the receiver in this order, and replies when all nodes have the new names.
@@ -99,8 +100,24 @@ pub(crate) async fn dismiss(inventories: &Inventories, member: &Member) -> Resul
         return remove_later(inventories, member).await;
     };
     if member.is_running {
-        rename(engine, member, Place::Old).await?;
-        engine.ask(Retire::with(&member.id)).await?;
+        let renamed = rename(engine, member, Place::Old).await;
+        match renamed.unless(Fault::DiskFull)? {
+            Some(()) => engine.ask(Retire::with(&member.id)).await?,
+            None => withdraw(inventories, engine, &member.id).await?,
+        }
     }
     remove(engine, &member.id).await
+}
+
+/// Stops a container after its last request, as for a client. Unlike a retirement, that needs no other name.
+pub(super) async fn withdraw(
+    inventories: &Inventories,
+    engine: &Engine,
+    id: &ContainerId,
+) -> Result<()> {
+    let (container, parameters) = (engine.inspect(id).await?, Parameters::default());
+    let live = Inspected::new(inventories, engine, &container);
+    Box::pin(live.end_run(Verb::Stop, &parameters))
+        .await
+        .map(drop)
 }

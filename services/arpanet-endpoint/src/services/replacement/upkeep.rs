@@ -176,10 +176,10 @@ fn resume(inventories: &Arc<Inventories>, service: &ServiceId, last: &Arc<Mutex<
             if can_need_step(&snapshot) {
                 driver.run(None).await?;
             }
-            Ok::<_, Error>(snapshot)
+            Ok::<_, Error>((snapshot, driver.has_pending_names().then(Instant::now)))
         };
         let (snapshot, failed_at) = match run.await {
-            Ok(snapshot) => (snapshot, None),
+            Ok(result) => result,
             Err(error) => {
                 tracing::debug!(%error, %service, "could not continue a deploy");
                 (current, Some(Instant::now()))

@@ -91,12 +91,13 @@ impl<'a> Withdrawal<'a> {
         let peers = peers_of(&nodes, container);
         let known = nodes.container(container.id());
         let is_expected = known.is_some_and(|(_, known)| known.state().is_expected());
-        // The two names of a renamed service have the same clients.
+        // The two names of a renamed service have the same clients, and so has a successor.
         let has_counterpart = nodes.containers().any(|other| {
-            (other.takes_over_from(container)
+            let is_related = other.takes_over_from(container)
                 || container.takes_over_from(other)
-                || other.labels().has_ports_of(container.labels()))
-                && other.is_serving()
+                || other.labels().has_ports_of(container.labels());
+            let is_successor = other.place() == Place::Next && other.replica() == container.name();
+            ((is_related && other.is_serving()) || (is_successor && other.is_running))
                 && other.id != container.id()
         });
         let has_working_peer = peers.iter().any(|other| is_working(&nodes, &other.id));

@@ -70,11 +70,16 @@ fn template_keepers<'a>(nodes: &'a Nodes, service: &ServiceId) -> Vec<&'a Engine
         .filter(|node| node.engine.is_some());
     let (mut keepers, others): (Vec<_>, Vec<_>) =
         live.partition(|node| node.containers().any(|known| known.is_in_unit(service)));
-    keepers.extend(others.into_iter().take(SPARE_TEMPLATES));
+    let others = others
+        .into_iter()
+        .filter(|node| !node.is(EngineInfo::has_full_disk));
+    keepers.extend(others.take(SPARE_TEMPLATES));
     keepers.into_iter().flat_map(|node| &node.engine).collect()
 }
 
 /// Returns the nodes that keep the image of a revision. Those that have had it at the deploy come first.
+///
+/// A node with a full disk cannot start a keeper, and is about to get a prune.
 pub(super) fn image_keepers(
     site: &Site,
     service: &ServiceId,
@@ -98,6 +103,7 @@ pub(super) fn image_keepers(
         };
         (revision.image_nodes.contains(&node.address) || node.info().is_some_and(fits))
             && (node.engine.is_some() || can_return())
+            && !node.is(EngineInfo::has_full_disk)
     });
     all.sort_by_key(|node| !revision.image_nodes.contains(&node.address));
     all.iter()
@@ -114,7 +120,7 @@ pub(crate) fn first_image_nodes(nodes: impl IntoIterator<Item = NodeAddr>) -> Ve
         .collect()
 }
 
-/// Stores a template on this node and on the others that keep those of its service. A node that fails fetches it later.
+/// Stores a template on this node and on the others that keep those of its service. One copy suffices, because a node that fails fetches it later.
 pub(crate) async fn store_template(
     site: &Site,
     service: &ServiceId,
@@ -126,11 +132,11 @@ pub(crate) async fn store_template(
     let copies = others
         .iter()
         .map(|engine| engine.ask(StoreTemplate::with(&template)));
-    tokio::join!(
+    let (own, copies) = tokio::join!(
         store_here(site, &template),
         join_all(Vec::from_iter(copies))
-    )
-    .0
+    );
+    copies.into_iter().find(Result::is_ok).unwrap_or(own)
 }
 
 /// Handles [`StoreTemplate`].
@@ -202,7 +208,7 @@ pub(crate) async fn release(services: &Services) {
 pub(crate) struct Custody {
     /// The time of the next check of each revision, by its template and the usage of its image.
     due: BTreeMap<(String, Usage), Instant>,
-    /// The live nodes at the last pass. Their change can give this node further revisions.
+    /// The live nodes with room at the last pass. Their change can give this node further revisions.
     live: BTreeSet<NodeAddr>,
 }
 
@@ -211,7 +217,8 @@ impl Duty for Custody {
         sleep(BATCH_TIME).await;
         release(services).await;
         let (mut earlier, nodes) = (std::mem::take(&mut self.due), services.site.nodes());
-        let live = nodes.engines().map(|engine| engine.node).collect();
+        let mut live = nodes.with(|info| !info.has_full_disk());
+        live.retain(|node| nodes.engine(*node).is_some());
         if std::mem::replace(&mut self.live, live) != self.live {
             earlier.clear();
         }

@@ -2,7 +2,7 @@
 
 use super::custody::image_keepers;
 use crate::docker::ContainerId;
-use crate::error::{Error, Result};
+use crate::error::{Error, Fault, Optional, Result};
 use crate::images::local::{self, untag};
 use crate::images::{ClusterImage, resolve};
 use crate::inventory::Owner;
@@ -180,10 +180,17 @@ pub(crate) async fn provide(
     let image = find(services, revision).await?;
     let tag = format!("{TAG_PREFIX}{}", revision.id);
     let tagging = catalog.tags.new_tagging(&revision.image_id);
+    let mut is_tagged = false;
     for copy in &image.copies {
-        tagging
-            .set_on(&copy.engine, &tag, &copy.local.local_id)
-            .await?;
+        let tagged = tagging.set_on(&copy.engine, &tag, &copy.local.local_id);
+        // An engine with a full disk cannot store a tag, but it can send the image to one that does.
+        is_tagged |= tagged.await.unless(Fault::DiskFull)?.is_some();
+    }
+    if !is_tagged {
+        let target = services.inventories.engine_with_room().await;
+        let local_id = catalog.copy_untagged(image.source(""), &target).await?;
+        image.inherit_on(&target, &local_id).await?;
+        tagging.set_on(&target, &tag, &local_id).await?;
     }
     let image = crate::images::require(catalog, &tag).await?;
     Ok((tag, image))

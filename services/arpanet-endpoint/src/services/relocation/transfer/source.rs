@@ -194,9 +194,11 @@ impl Departure {
         };
         let (reserved, kept) = tokio::join!(reserve, keep);
         reserved.and(kept).map_err(|error| {
-            error
-                .context("it could not be protected from a prune")
-                .with_hint("nothing was stopped; repeat the command")
+            let error = error.context("it could not be protected from a prune");
+            match error.is_disk_full() {
+                true => error,
+                false => error.with_hint("nothing was stopped; repeat the command"),
+            }
         })
     }
 

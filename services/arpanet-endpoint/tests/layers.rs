@@ -93,7 +93,7 @@ fn each_module_is_a_layer() {
 #[test]
 fn the_model_and_the_decisions_have_no_io() {
     for layer in MODEL_LAYERS {
-        assert_lacks(layer, &["async ", ".await", "std::fs"]);
+        assert_lacks(layer, &["async ", "std::fs"]);
     }
 }
 

@@ -259,9 +259,12 @@ impl Command {
         let checked = self.check_created().await;
         checked.inspect_err(|error| self.journal.lock().note_failure(error))?;
         self.journal.lock().held.clear();
+        // All orphans are stopped, so one failure must not keep the others in the desired state.
+        let mut removed = Ok(());
         for orphan in &orphans {
-            orphans::remove(&self.inventories, &orphan.part).await?;
+            removed = removed.and(orphans::remove(&self.inventories, &orphan.part).await);
         }
+        removed?;
         // The user can have returned to the earlier file after an interruption.
         let is_renamed = |known: &ContainerSummary| known.name.ends_with(orphans::SUFFIX);
         for (part, inspected) in self.inspect_all(is_renamed).await {

@@ -198,10 +198,8 @@ impl LocalInventory {
         list.retain(|listed| !listed.is_unlisted());
         // An engine with a full disk keeps listing a stopped container as running.
         for listed in list.iter_mut().filter(|listed| listed.is_running()) {
-            let (id, known) = (listed.id(), self.inventory.containers.get(listed.id()));
-            let was_stopped =
-                self.stops.contains_key(id) && known.is_some_and(|own| !own.is_running);
-            if (was_stopped || matches!(settled.get(id), Some(Some(own)) if !own.is_running()))
+            let id = listed.id();
+            if (self.stops.contains_key(id) || changes.stops.contains_key(id))
                 && inspect(inventories, id)
                     .await?
                     .is_some_and(|own| !own.is_running())

@@ -244,11 +244,12 @@ async fn a_predecessor_that_cannot_start_again_stays_and_is_reported() {
     let error = cluster.apply(0, &spec).await.unwrap_err();
     let hint = error.hint().unwrap_or_default();
     assert!(
-        hint.ends_with(&format!("docker start {name}")),
+        hint.starts_with(&format!("{name} could not start again")),
         "{error}: {hint}"
     );
     wait(5).await;
-    assert!(cluster.status(0).await.contains("service shop/web"));
+    let deployment = cluster.api(0).get("shop/web").await.unwrap();
+    assert_eq!(deployment.running, 2, "{deployment:?}");
     cluster.free().await;
     assert_eq!(cluster.versions(&[0, 1, 2]), deployments::running("1"));
 }

@@ -135,16 +135,16 @@ async fn a_deploy_that_meets_a_hung_engine_ends_and_the_next_one_avoids_it() {
 
 #[tokio::test(start_paused = true)]
 async fn a_creation_that_fails_on_its_node_tries_the_next_one() {
-    for ailment in [Ailment::DiskFull, Ailment::BrokenStorage] {
+    for (ailment, texts) in [
+        (Ailment::DiskFull, ["507", "needs node-0-3"]),
+        (Ailment::BrokenStorage, ["500", "(on node-0-3)"]),
+    ] {
         let cluster = SimulatedCluster::start().await;
         cluster.set_ailment(2, ailment);
         cluster.docker(0).up(&web("1")).await.unwrap();
         assert_eq!(cluster.names(&[0, 1]), "web-1 web-2 web-3");
         let pinned = Service::stateless("pinned", 1).on(2);
-        assert_refused(
-            cluster.docker(0).run(&pinned).await,
-            &["500", "(on node-0-3)"],
-        );
+        assert_refused(cluster.docker(0).run(&pinned).await, &texts);
     }
 }
 

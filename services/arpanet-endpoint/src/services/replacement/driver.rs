@@ -207,7 +207,7 @@ impl<'a> Driver<'a> {
         })?;
         let (name, node) = (&down.name, nodes.name(down.node));
         Some(format!(
-            "{name} could not start again; free disk space on {node}, and run docker start {name}"
+            "{name} could not start again; free disk space on {node}, and start it"
         ))
     }
 

@@ -16,6 +16,11 @@ use crate::output::{printable, table};
 
 /// Accepts `PROJECT` and `PROJECT/SERVICE`. The client checks the name of a project.
 pub(crate) fn parse_name(text: &str) -> Result<String> {
+    // The completion of a shell adds a slash to the name of a project's directory.
+    let text = text
+        .strip_suffix('/')
+        .filter(|name| !name.is_empty() && is_project(name))
+        .unwrap_or(text);
     if !is_project(text) {
         ServiceSpec::split_name(text)?;
     }

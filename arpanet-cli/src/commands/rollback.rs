@@ -54,7 +54,12 @@ pub(crate) async fn run(context: &CommandContext, args: &RollbackArgs) -> Result
 fn check_arguments(args: &RollbackArgs) -> Result<()> {
     let names = &args.names;
     if names.len() > 1 && names.iter().any(|name| is_project(name)) {
-        let hint = "run one command for each project, or write each service as PROJECT/SERVICE";
+        let hint = match &names[1..] {
+            [number] if number.parse::<u64>().is_ok() => format!("write --to {number}"),
+            _ => {
+                "run one command for each project, or write each service as PROJECT/SERVICE".into()
+            }
+        };
         return Err(usage_error("a project must be the only name", hint));
     }
     if args.to.is_some() && names.len() > 1 {
@@ -92,6 +97,7 @@ mod tests {
             (["a/b", "a/c"], Some(1), "exactly one"),
             (["a/b", "a/B"], None, "twice"),
             (["a/b", "a"], None, "only name"),
+            (["a", "2"], None, "--to 2"),
         ] {
             let names = services.map(str::to_owned).into();
             let error = check_arguments(&RollbackArgs {
@@ -100,7 +106,8 @@ mod tests {
                 ..RollbackArgs::default()
             })
             .unwrap_err();
-            assert!(error.to_string().contains(text), "{error}");
+            let output = format!("{error} {:?}", error.hint());
+            assert!(output.contains(text), "{output}");
         }
     }
 

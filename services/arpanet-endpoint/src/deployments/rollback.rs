@@ -14,8 +14,8 @@ use super::successors::Neighbours;
 use super::{Events, apply, creator, history, require, spawn_operation, state, target};
 use crate::files::FileBundle;
 use crate::model::{
-    AnyContainer, Caller, CallerKind, Capability, DesiredState, NUMBER_MARK, ReleaseKind,
-    ServiceId, ServiceVersion, StoredRevision,
+    AnyContainer, Caller, CallerKind, Capability, ContainerSummary, DataKind, DesiredState,
+    NUMBER_MARK, ReleaseKind, ServiceId, ServiceVersion, StoredRevision,
 };
 use crate::services::Services;
 use crate::services::revisions::releases::NewRelease;
@@ -143,12 +143,22 @@ async fn check_scalable(
 ) -> Result<()> {
     let (service, request) = (desired.service(), RollbackRequest::previous());
     let candidate = target::survey(services, desired, Some(version.clone()), &request).await?;
+    let has_own_data = |known: &ContainerSummary| {
+        let mut all = known.all_data().iter();
+        known.has_exclusive_data() && all.any(|data| data.kind != DataKind::Anonymous)
+    };
+    let adds_writer = matches!(&candidate.containers[..], [only] if has_own_data(only));
     let (cause, hint) = if candidate.is_job() {
         ("it is a job, which would run again", "run it with Compose")
     } else if version.replicas > 1 && !version.name_pattern.contains(NUMBER_MARK) {
         (
             "its container has a fixed name",
             "remove container_name from the compose file, and deploy that",
+        )
+    } else if version.replicas > 1 && adds_writer {
+        (
+            "a second replica would write to the data of the first",
+            "if its program permits that, set the number of replicas in the compose file",
         )
     } else {
         return Ok(());

@@ -93,3 +93,32 @@ async fn the_log_of_a_failed_job_is_available_before_and_after_its_replacement()
         with_programs(cluster, test).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_corrected_up_is_one_release_although_it_starts_containers_of_the_failed_one() {
+    let cluster = &SimulatedCluster::with_images().await;
+    let compose = Compose::new(cluster, 0, false);
+    let project = |flaw| {
+        let [migration, _, worker] = project(flaw);
+        let mut web = Spec::server("web").after("migrate", Completed);
+        (web.replicas, web.port) = (2, Some("8080"));
+        web.labels.push(("arpanet.ingress", "ports"));
+        [migration, web, worker]
+    };
+    let test = async {
+        assert_comes_up(cluster, &compose, &project(None), 1).await;
+        compose
+            .up(&project(Some(Flaw::Exits)), 2)
+            .await
+            .unwrap_err();
+        wait(30).await;
+        assert_comes_up(cluster, &compose, &project(None), 2).await;
+        wait(30).await;
+        let releases = cluster.release_lines(1).await;
+        assert_eq!(
+            releases[0],
+            "2 Changed migrate, Changed web, Changed worker"
+        );
+    };
+    with_programs(cluster, test).await;
+}

@@ -538,3 +538,28 @@ async fn only_the_label_permits_a_rollback_on_shared_data_without_a_confirmation
         ["shop-blog-2 2 running", "shop-web-1 1 running"]
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn scale_adds_no_second_writer_and_run_warns_after_a_rollback() {
+    let cluster = SimulatedCluster::start().await;
+    for version in ["1", "2"] {
+        let database = Service::with_volume("db").restarting();
+        cluster
+            .compose_up(0, &[service("web", version), database])
+            .await;
+    }
+    cluster.roll_back_shop(1, PREVIOUS).await.unwrap();
+    let refusal = cluster
+        .api(1)
+        .scale("shop/db", 2)
+        .await
+        .map(drop)
+        .unwrap_err();
+    assert!(refusal.to_string().contains("second replica"), "{refusal}");
+
+    let docker = cluster.docker(0);
+    let mut command = service("web", "2").set("Cmd", json!(["true"])).container(1);
+    command["Labels"]["com.docker.compose.oneoff"] = "True".into();
+    docker.create("shop-web-run-1", &command).await.unwrap();
+    assert!(docker.warnings().contains("that a rollback has rejected"));
+}

@@ -11,6 +11,7 @@ use crate::compose::Condition::Completed;
 use crate::compose::{Compose, Flaw, Spec, service_of, with_programs};
 use crate::deploys::containers;
 use crate::projects::{all, assert_runs};
+use crate::rollbacks::PREVIOUS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -308,4 +309,33 @@ async fn a_surplus_replica_is_removed_although_its_node_is_cut_off_before_the_st
         assert_eq!(cluster.status(host).await, "");
     };
     with_programs(cluster, test).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rollback_undoes_the_renaming_of_the_only_service_also_after_a_crash_on_data() {
+    for (kind, flaw) in [
+        (Kind::Port, None),
+        (Kind::Scheduler, None),
+        (Kind::Data, Some(Flaw::Exits)),
+    ] {
+        let cluster = &SimulatedCluster::with_images().await;
+        let project = |name, flaw| {
+            let mut service = kind.project(name).remove(1);
+            (service.flaw, service.dependencies) = (flaw, Vec::new());
+            [service]
+        };
+        let test = async {
+            let compose = compose(cluster, 0, false);
+            compose.up(&project("web", None), 1).await.unwrap();
+            wait(10).await;
+            let renaming = compose.up(&project("app", flaw), 2).await;
+            assert_eq!(renaming.is_ok(), flaw.is_none(), "{kind:?}");
+            wait(30).await;
+            let request = PREVIOUS.confirm_data(true);
+            let rollback = cluster.roll_back_shop(1, request).await.unwrap();
+            assert_eq!(rollback.to, 1, "{kind:?}");
+            assert_eq!(running(cluster), ["shop-web-1 1 running"], "{kind:?}");
+        };
+        with_programs(cluster, test).await;
+    }
 }

@@ -158,13 +158,17 @@ impl Candidate {
 
 /// Returns a step for each service that differs from its target. Dependencies are deployed first, and removed last.
 pub fn plan<'a>(candidates: &'a [Candidate], request: &RollbackRequest) -> Vec<Step<'a>> {
+    // After a failed renaming, the earlier service has its revision, but has been stopped for its successor.
+    let is_displaced = |own: &Candidate| {
+        own.desired.is_stopped() && candidates.iter().any(|other| own.succeeds(other))
+    };
     let steps_of = |has_target: bool| {
         let selected = candidates
             .iter()
             .filter(|own| own.target.is_some() == has_target);
         let differing = in_start_order(selected.collect())
             .into_iter()
-            .filter(|own| !own.is_at_target());
+            .filter(|own| !own.is_at_target() || is_displaced(own));
         Vec::from_iter(differing.map(|candidate| Step {
             candidate,
             action: candidate.action(request),

@@ -119,14 +119,10 @@ pub(crate) async fn find_command(site: &Site, project: &str) -> Result<Option<St
     Ok(found.map(|(engine, _)| engine.name.to_string()))
 }
 
-/// Stores the revisions of a command of Compose. Then adds its release, or marks these revisions if it `has_failed`.
-///
-/// `is_own` selects the containers that the command has deployed, because the next command can have begun.
-pub(crate) async fn end_command(
+/// Stores the revisions of the started containers that `is_own` selects, without waiting for the end of their command.
+pub(crate) async fn record_deployed(
     inventories: &Inventories,
-    project: &str,
     is_own: impl Fn(&ContainerSummary) -> bool,
-    has_failed: bool,
 ) -> Result<()> {
     // An inventory shows a start only after the engine's event.
     let nodes = inventories.site.nodes();
@@ -150,7 +146,20 @@ pub(crate) async fn end_command(
         let engine = nodes.container(&source.id)?.0.engine.as_ref()?;
         Some(engine.ask(RecordService::with(service.to_string())))
     });
-    let recorded = join_all(Vec::from_iter(recordings)).await;
+    Result::from_iter(join_all(Vec::from_iter(recordings)).await)
+}
+
+/// Stores the revisions of a command of Compose. Then adds its release, or marks these revisions if it `has_failed`.
+///
+/// `is_own` selects the containers that the command has deployed, because the next command can have begun.
+pub(crate) async fn end_command(
+    inventories: &Inventories,
+    project: &str,
+    is_own: impl Fn(&ContainerSummary) -> bool,
+    has_failed: bool,
+) -> Result<()> {
+    let recorded = record_deployed(inventories, &is_own).await;
+    let nodes = inventories.site.nodes();
     let (states, mut marks, mut is_deploy) = (inventories.project(project), Vec::new(), false);
     let rolled_back = rolled_back(&states);
     for state in states.values().filter(|_| inventories.has_releases()) {
@@ -180,7 +189,7 @@ pub(crate) async fn end_command(
         inventories.store_all(&intents, Deferred::default()).await?;
     }
     // After a failure, the node of that service recovers the release.
-    Result::<()>::from_iter(recorded)?;
+    recorded?;
     if is_deploy && !has_failed {
         NewRelease::of_project(project, ReleaseKind::Deploy(None))
             .store(inventories)
@@ -199,6 +208,10 @@ pub(super) async fn recover(
     project: &str,
     caller: &Caller,
 ) -> Result<()> {
+    // A later command has started the containers that a failed one has created, and adds the release itself.
+    if find_command(&inventories.site, project).await?.is_some() {
+        return Ok(());
+    }
     let nodes = inventories.site.nodes();
     let is_own = |known: &ContainerSummary| Caller::of(known.labels()).as_ref() == Some(caller);
     let has_failed = nodes

@@ -105,8 +105,9 @@ impl ReleaseLog {
         change_between(self.latest(), version) == ServiceChange::Unchanged
     }
 
-    pub fn has_rejected(&self, revision_id: &str) -> bool {
-        self.rejected.iter().any(|id| id == revision_id)
+    /// Returns the ids of the revisions that rollbacks have rejected since the last deploy of the service.
+    pub fn rejected(&self) -> &[String] {
+        &self.rejected
     }
 
     pub(super) fn revisions(&self) -> impl Iterator<Item = &StoredRevision> {

@@ -64,12 +64,16 @@ pub(in crate::api) fn warn_if_rejected(
 ) -> Option<String> {
     let (service, id) = (ServiceId::declared(all_labels)?, revision_of(all_labels));
     let desired = inventories.desired(&service);
-    // Compose uploads inline configs only later.
+    let rejected = desired.releases().rejected();
     let verb = match desired.current() {
+        // The id of a command of `compose run` differs from that of its service.
+        _ if all_labels.is_one_off() && !rejected.is_empty() => "might have",
+        _ if !rejected.contains(&id) => return None,
+        // Compose uploads inline configs only later.
         Some(current) if current.id == id => "might have",
         _ => "has",
     };
-    desired.releases().has_rejected(&id).then(|| format!(
+    Some(format!(
         "{verb} the version of {service} that a rollback has rejected; correct the compose file, or roll back again"
     ))
 }

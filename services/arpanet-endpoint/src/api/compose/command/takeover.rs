@@ -20,6 +20,7 @@ use crate::model::{Generation, Place, RunState, ServiceId, policy, routing_versi
 use crate::services::replacement::launch::Verdict;
 use crate::services::replacement::readiness::{self, IsMarkedReady};
 use crate::services::replacement::sockets::ListListeners;
+use crate::services::revisions::releases;
 use crate::transport::{Engine, Nodes};
 
 impl HeldReplica {
@@ -259,6 +260,7 @@ impl Command {
         let checked = self.check_created().await;
         checked.inspect_err(|error| self.journal.lock().note_failure(error))?;
         self.journal.lock().held.clear();
+        self.record_new_services().await;
         // All orphans are stopped, so one failure must not keep the others in the desired state.
         let mut removed = Ok(());
         for orphan in &orphans {
@@ -272,6 +274,15 @@ impl Command {
             orphan.restore_name(&self.nodes()).await?;
         }
         Ok(())
+    }
+
+    /// The removal of a project's last service ends its releases. So the new services must have their revisions before the orphans go.
+    async fn record_new_services(&self) {
+        let services = self.journal.lock().new_services.clone();
+        let is_new = |known: &ContainerSummary| services.contains(&known.unit());
+        if let Err(error) = releases::record_deployed(&self.inventories, is_new).await {
+            tracing::warn!(fault = ?error.fault, "could not record the revision of a new service");
+        }
     }
 
     /// Whether a container of a new service might have converted the data of an orphan.
@@ -330,6 +341,7 @@ impl Command {
         for orphan in Vec::from_iter(orphans.extract_if(.., is_outdated)) {
             surplus.retain(|part| !has_used_data(part, &orphan));
             if orphan.part.settings.outlasts_stop() {
+                self.record_new_services().await;
                 orphans::remove(inventories, &orphan.part).await?;
             } else {
                 inventories

@@ -218,7 +218,9 @@ impl Draft {
         for (index, revision) in versions.history.iter_mut().enumerate() {
             change(index, revision);
         }
-        versions.generation += u64::from(versions.history != before);
+        // A generation above that of this intent would cancel its goal.
+        let is_unchanged = versions.history == before;
+        versions.generation += u64::from(!is_unchanged && versions.generation != self.generation);
     }
 
     fn limit_changes(&mut self) {

@@ -102,7 +102,7 @@ pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Respo
         HasPath(HasPath { path }) => paths::is_present(site, &path).await,
         ReadFiles(ReadFiles { wanted }) => originals::read(&services.copies, wanted).await?,
         CopyFiles(copy) => copies::update_on_request(&services.copies, copy).await?,
-        GetBundle(GetBundle { container }) => FileBundle::of_container(site, &container).await?,
+        GetBundle(GetBundle { container }) => FileBundle::of_container(site, &site.local.inspect(&container).await?).await?,
         InstallBundle(InstallBundle { key, mut bundle }) => bundle.install(&services.copies, &key).await.map(drop)?,
         StoreUpload(StoreUpload { container, upload }) => uploads::add(site, &container, upload).await?,
         ExportVolume(ExportVolume { name }) => backup::send_archive(site, name).await?,

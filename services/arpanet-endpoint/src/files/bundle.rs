@@ -11,7 +11,7 @@ use serde_json::json;
 use super::copies::{self, CopiedFiles, Copies};
 use super::tree::{self, Tree};
 use super::{Original, Readiness, survey};
-use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf, Mount};
+use crate::docker::{Container, ContainerIdBuf, ContainerKey, ContainerKeyBuf, Mount};
 use crate::error::{Error, Fault, Result};
 use crate::model::{ProjectFiles, Workload};
 use crate::transport::{Engine, Site, peer_requests};
@@ -44,12 +44,9 @@ impl FileBundle {
         }
     }
 
-    /// Returns the files of a container of this node, with their content. Handles [`GetBundle`].
-    pub(crate) async fn of_container(site: &Site, id: &ContainerId) -> Result<Self> {
-        let inspected = site.local.inspect(id).await?;
-        let mut bundle = Self::find(site, &inspected)
-            .await
-            .map_err(Error::conflict)?;
+    /// Returns the files of an inspected container of this node, with their content.
+    pub(crate) async fn of_container(site: &Site, inspected: &Container) -> Result<Self> {
+        let mut bundle = Self::find(site, inspected).await.map_err(Error::conflict)?;
         bundle.read(site).await?;
         Ok(bundle)
     }

@@ -179,8 +179,8 @@ impl Inventories {
         earlier.retain(|copy| {
             let state = self.merge_desired(&self.own(), &copy.service());
             // A restored node can publish the state that a tombstone cancels only after it has lost that tombstone.
-            !state.includes(copy)
-                && !(copy.is_tombstone() && state.is_tombstone() && self.has_expired(copy))
+            let is_obsolete = copy.is_tombstone() && state.is_tombstone() && self.has_expired(copy);
+            !(state.includes(copy) || is_obsolete)
         });
         if !earlier.is_empty() {
             let adopt = |own: &mut StoredState| {

@@ -183,8 +183,7 @@ impl Deputies {
             siblings.extend(node.containers().filter(is_sibling).map(|_| node.address));
         }
         let files = async {
-            let mut files = FileBundle::find(site, inspected?).await.ok()?;
-            files.read(site).await.ok()?;
+            let files = FileBundle::of_container(site, inspected?).await.ok()?;
             Some(store::digest(&json!(files)))
         };
         Ok(Inputs {

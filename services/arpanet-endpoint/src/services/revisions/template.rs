@@ -79,7 +79,7 @@ impl Template {
             let other = nodes.containers().find(|known| means(reference, *known))?;
             Some(other.replica().to_string())
         });
-        let files = FileBundle::of_container(site, inspected.id()).await.ok();
+        let files = FileBundle::of_container(site, inspected).await.ok();
         Ok(Self {
             files: files.filter(|files| (1..=MAX_FILE_BYTES).contains(&files.size())),
             settings,

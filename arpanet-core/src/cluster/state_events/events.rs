@@ -74,6 +74,10 @@ pub struct StateEvent {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "type", rename_all = "lowercase")]
 #[non_exhaustive]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would change a released field"
+)]
 pub enum StateChange {
     /// The reader must discard its state. The current one follows, with one event for each item.
     Resync,

@@ -60,7 +60,7 @@ fn check_arguments(args: &RollbackArgs) -> Result<()> {
                 "run one command for each project, or write each service as PROJECT/SERVICE".into()
             }
         };
-        return Err(usage_error("a project must be the only name", hint));
+        return Err(usage_error("a project must be the only name", &hint));
     }
     if args.to.is_some() && names.len() > 1 {
         let hint = "run one command for each service, because each has its own numbers";

@@ -89,8 +89,7 @@ async fn drain(
         // The drain applies nevertheless, and the nodes that have got the containers store it.
         Err(error) if error.kind() == ErrorKind::Exhausted && moved.is_some() => {
             print_message(
-                "warning: this host has a full disk, so only the other nodes store the drain"
-                    .to_owned(),
+                "warning: this host has a full disk, so only the other nodes store the drain",
             );
         }
         result => result?,

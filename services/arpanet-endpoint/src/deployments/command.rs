@@ -149,7 +149,7 @@ impl Command {
                 .keep_credentials(valid.image(), credentials, &valid.project)
                 .await;
         }
-        let network = provisions::hold_network(&services, &creation.settings).await?;
+        let network = provisions::hold_network(services, &creation.settings).await?;
         let create_and_run = async {
             let created =
                 Arc::new(provisions::create(services, &valid.uploads(), creation, None).await?);

@@ -563,3 +563,26 @@ async fn scale_adds_no_second_writer_and_run_warns_after_a_rollback() {
     docker.create("shop-web-run-1", &command).await.unwrap();
     assert!(docker.warnings().contains("that a rollback has rejected"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_removed_service_gets_a_keeper_only_after_its_command() {
+    let cluster = SimulatedCluster::start().await;
+    cluster.add_image("other", &json!({}));
+    let mut worker = service("worker", "1");
+    worker.body["Image"] = "other".into();
+    cluster.compose_up(0, &[service("web", "1"), worker]).await;
+    wait(10).await;
+    let keepers = || cluster.hosts.iter().map(|it| it.keepers()).sum::<usize>();
+
+    // A slow `compose down` looks the same until it removes the next service.
+    let docker = cluster.docker(0);
+    docker.begin_compose_run();
+    let connection = docker.send_and_keep_open("GET /_ping").await;
+    docker.act("stop", "shop-worker-1").await.unwrap();
+    docker.remove("shop-worker-1", "").await.unwrap();
+    wait(10).await;
+    assert_eq!(keepers(), 0);
+    drop(connection);
+    wait(60).await;
+    assert_eq!(keepers(), 2);
+}

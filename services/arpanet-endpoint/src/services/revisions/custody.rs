@@ -10,11 +10,13 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::Template;
 use super::images::{self, Usage};
+use super::{Template, releases};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, EngineInfo, ServiceId, StoredRevision, stable_hash};
+use crate::model::{
+    AnyContainer, DesiredState, EngineInfo, ServiceId, StoredRevision, stable_hash,
+};
 use crate::services::Services;
 use crate::services::reconciler::{Duty, Wake};
 use crate::transport::store::{self, Stored};
@@ -231,6 +233,7 @@ impl Duty for Custody {
                 }
                 let due = match earlier.remove(&key).filter(|time| *time > Instant::now()) {
                     Some(time) => time,
+                    None if is_being_removed(services, state).await => continue,
                     None => check(services, &state.service(), revision, usage).await,
                 };
                 self.due.insert(key, due);
@@ -238,6 +241,12 @@ impl Duty for Custody {
         }
         Wake::AtMajorChange(Some(RETRY_INTERVAL))
     }
+}
+
+/// Whether a service is gone, and its whole project might follow. `compose down` must not leave keepers for the services that it removes first.
+async fn is_being_removed(services: &Services, state: &DesiredState) -> bool {
+    let command = releases::find_command(&services.site, state.project());
+    !state.keeps_project() && matches!(command.await, Ok(Some(_)))
 }
 
 /// Calls [`keep_share`], and returns the time of the next check.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::application::reason;
+use arpanet_core::deployment::ReleasedService;
 use arpanet_testkit::engine::{Container, Host};
 use serde_json::json;
 
@@ -207,7 +208,15 @@ impl Run {
         // Nothing is left of the protection from prunes.
         if !(self.has_failover || is_starting || containers.iter().any(|it| !it.1.is_running())) {
             for host in self.members() {
-                assert_eq!(self.cluster.hosts[host].keepers(), 0, "on {host}");
+                // The releases keep the image of a removed service.
+                let releases = self.cluster.api(host).releases("shop").await;
+                let is_removed = |service: &ReleasedService| {
+                    let prefix = service.name.replace('/', "-");
+                    containers.iter().all(|it| !it.1.name.starts_with(&prefix))
+                };
+                let mut released = releases.iter().flatten().flat_map(|it| &it.services);
+                let limit = usize::from(released.any(is_removed));
+                assert!(self.cluster.hosts[host].keepers() <= limit, "on {host}");
             }
         }
     }

@@ -179,7 +179,9 @@ impl Run {
             // The containers of a removed home node's ports keep running.
             let mut lines = status
                 .lines()
-                .filter(|line| !line.starts_with("published ports are closed"));
+                .filter(|line| !line.starts_with("published ports are closed"))
+                // An interrupted deploy leaves replicas with different revisions. The tests of releases cover that.
+                .filter(|line| !line.contains("does not run its current revision"));
             assert_eq!(
                 !lines.all(is_about_missing),
                 is_degraded,

@@ -34,7 +34,7 @@ pub(super) async fn find(
     }
     let template = custody::load_template(site, service, revision).await?;
     let bundle = last_copies(services, service, revision, creator).await;
-    let Some(need) = template.need_beyond(&bundle) else {
+    let Some(need) = template.find_unmet_need(&bundle) else {
         return Ok(Creator::StandIn(bundle));
     };
     let (name, number) = (nodes.name(creator), revision.number);

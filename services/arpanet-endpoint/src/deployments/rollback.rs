@@ -143,11 +143,11 @@ async fn check_scalable(
 ) -> Result<()> {
     let (service, request) = (desired.service(), RollbackRequest::previous());
     let candidate = target::survey(services, desired, Some(version.clone()), &request).await?;
-    let has_own_data = |known: &ContainerSummary| {
+    let would_share_data = |known: &ContainerSummary| {
         let mut all = known.all_data().iter();
         known.has_exclusive_data() && all.any(|data| data.kind != DataKind::Anonymous)
     };
-    let adds_writer = matches!(&candidate.containers[..], [only] if has_own_data(only));
+    let adds_writer = matches!(&candidate.containers[..], [only] if would_share_data(only));
     let (cause, hint) = if candidate.is_job() {
         ("it is a job, which would run again", "run it with Compose")
     } else if version.replicas > 1 && !version.name_pattern.contains(NUMBER_MARK) {

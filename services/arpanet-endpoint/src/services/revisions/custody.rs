@@ -245,8 +245,11 @@ impl Duty for Custody {
 
 /// Whether a service is gone, and its whole project might follow. `compose down` must not leave keepers for the services that it removes first.
 async fn is_being_removed(services: &Services, state: &DesiredState) -> bool {
-    let command = releases::find_command(&services.site, state.project());
-    !state.keeps_project() && matches!(command.await, Ok(Some(_)))
+    if state.keeps_project() {
+        return false;
+    }
+    let command = releases::find_command(&services.site, state.project()).await;
+    matches!(command, Ok(Some(_)))
 }
 
 /// Calls [`keep_share`], and returns the time of the next check.

@@ -208,7 +208,7 @@ pub(super) async fn recover(
     project: &str,
     caller: &Caller,
 ) -> Result<()> {
-    // A later command has started the containers that a failed one has created, and adds the release itself.
+    // A later command might have started these containers. It then adds the release itself.
     if find_command(&inventories.site, project).await?.is_some() {
         return Ok(());
     }

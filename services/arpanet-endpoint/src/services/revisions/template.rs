@@ -170,8 +170,8 @@ impl Template {
         self.read_paths().next().is_some() || self.entry_feature().is_some()
     }
 
-    /// Describes the first thing that it needs of its client's host, apart from these copies.
-    pub(crate) fn need_beyond(&self, copies: &FileBundle) -> Option<String> {
+    /// Describes the first path or feature of its client's host that these copies cannot replace.
+    pub(crate) fn find_unmet_need(&self, copies: &FileBundle) -> Option<String> {
         let directory = self.settings.labels().get(labels::WORKING_DIR);
         let serves_own_host = Workload::of(self.settings.labels()).serves_own_host();
         // Such a container gets the paths outside of its project from its own host.

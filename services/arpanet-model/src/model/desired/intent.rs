@@ -218,7 +218,7 @@ impl Draft {
         for (index, revision) in versions.history.iter_mut().enumerate() {
             change(index, revision);
         }
-        // A generation above that of this intent would cancel its goal.
+        // If this intent has already set the generation, a higher one would cancel the goal that it has stored.
         let is_unchanged = versions.history == before;
         versions.generation += u64::from(!is_unchanged && versions.generation != self.generation);
     }

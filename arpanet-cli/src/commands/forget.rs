@@ -24,6 +24,7 @@ pub(crate) async fn run(
         context.client()?,
     );
     let node = node_lookup::describe(&client, node, address).await;
+    let name = node_lookup::NodeNames::fetch(&client).await.of(address);
     let home = node_lookup::resolve_optional(context, home).await?;
     // An unsuitable new home is refused before the removal.
     let ports = match moves::describe_ports(&client, address, home).await {
@@ -33,7 +34,7 @@ pub(crate) async fn run(
     let report = remove(&client, address, &node, is_confirmed).await?;
     context.print(&report, |report| render(&node, report, home.is_some()))?;
     let home = match (home, ports) {
-        (None, Some(ports)) => offer_home(&client, address, &ports, is_confirmed).await?,
+        (None, Some(ports)) => offer_home(&client, &name, &ports, is_confirmed).await?,
         _ => home,
     };
     if home.is_some() {
@@ -80,7 +81,7 @@ pub(super) async fn remove(
 /// Returns this node if the operator accepts it as the new home. Ports never open on another host without that consent.
 async fn offer_home(
     client: &NodeClient,
-    node: NodeAddr,
+    node: &str,
     ports: &str,
     is_confirmed: bool,
 ) -> Result<Option<NodeAddr>> {

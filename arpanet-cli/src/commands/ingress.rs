@@ -27,15 +27,15 @@ pub(crate) async fn run(context: &CommandContext) -> Result<()> {
 }
 
 /// Formats a problem, with its container if it has one.
-pub(super) fn describe(problem: &IngressProblem) -> String {
+pub(super) fn describe(problem: &IngressProblem, nodes: &NodeNames) -> String {
     printable(&match &problem.container {
-        Some(name) => format!("{name} on node {}: {}", problem.node, problem.message),
+        Some(name) => format!("{name} on {}: {}", nodes.of(problem.node), problem.message),
         None => problem.message.clone(),
     })
 }
 
 /// Formats the problems of one port. Those with the same hint are counted instead.
-fn warnings(problems: &[IngressProblem]) -> impl Iterator<Item = String> {
+fn warnings(problems: &[IngressProblem], nodes: &NodeNames) -> impl Iterator<Item = String> {
     problems.iter().unique_by(|it| &it.hint).map(|first| {
         let more = match problems.iter().filter(|it| it.hint == first.hint).count() {
             1 => String::new(),
@@ -43,7 +43,7 @@ fn warnings(problems: &[IngressProblem]) -> impl Iterator<Item = String> {
         };
         format!(
             "warning: {}{more}\nhint: {}",
-            describe(first),
+            describe(first, nodes),
             printable(&first.hint)
         )
     })
@@ -65,7 +65,7 @@ fn render(ports: &[ListedIngress], nodes: &NodeNames) -> String {
     });
     let problems = ports
         .iter()
-        .flat_map(|listed| warnings(&listed.status.problems));
+        .flat_map(|listed| warnings(&listed.status.problems, nodes));
     once(table(&COLUMNS, rows).trim_end().to_owned())
         .chain(problems)
         .join("\n")

@@ -9,5 +9,6 @@ mod endpoint_socket;
 mod endpoint_threads;
 pub(crate) mod network_driver;
 pub(crate) mod observer;
+mod own_address;
 mod published_ports;
 pub(crate) mod tls_port;

@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::confinement::Confiner;
+use super::own_address;
 use crate::backends::host_network::HostNetworkSubsystem;
 use crate::config::HostConfig;
 use crate::dns::ClusterDns;
@@ -146,6 +147,7 @@ struct RunningNetworkDriver {
     sync: Arc<EngineSync>,
     _proxy_watch: AbortOnDropHandle<()>,
     _host_watch: AbortOnDropHandle<()>,
+    _port_watch: AbortOnDropHandle<()>,
 }
 
 impl NetworkDriverSubsystem {
@@ -200,6 +202,7 @@ impl Subsystem for NetworkDriverSubsystem {
             .cluster
             .upgrade()
             .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is still starting"))?;
+        let runtime = Arc::clone(cluster.runtime()?);
         let file = self.paths.engine_networks_file();
         let sync = Arc::new(EngineSync::open(cluster.clone(), &self.engine_socket, file).await?);
         let confiner = Arc::new(Confiner::new(cluster.clone(), self.engine_socket.clone()));
@@ -225,6 +228,9 @@ impl Subsystem for NetworkDriverSubsystem {
         *self.running.lock() = Some(RunningNetworkDriver {
             _server: server,
             _host_watch: AbortOnDropHandle::new(spawn_boxed(confiner.follow_hosts())),
+            _port_watch: AbortOnDropHandle::new(spawn_boxed(own_address::follow_containers(
+                runtime,
+            ))),
             _engine_repair: EngineRepair::start(Arc::clone(&driver), &self.engine_socket),
             driver,
             sync,

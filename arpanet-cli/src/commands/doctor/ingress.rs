@@ -5,6 +5,7 @@ use itertools::Itertools;
 use super::Finding;
 use crate::commands::ingress::describe;
 use crate::context::CommandContext;
+use crate::node_lookup::NodeNames;
 
 const CHECK: &str = "ingress";
 
@@ -12,13 +13,14 @@ const CHECK: &str = "ingress";
 pub(super) async fn findings(context: &CommandContext) -> Option<Vec<Finding>> {
     let client = context.client().ok()?;
     let ports = client.ingress().await.ok().filter(|all| !all.is_empty())?;
-    let local_node = client.status().await.ok()?.node.address;
+    let details = client.status_details().await.ok()?;
+    let (local_node, nodes) = (details.status.node.address, NodeNames::new(&details));
     let problems = ports.iter().flat_map(|listed| &listed.status.problems);
     // A problem of a host can affect hundreds of ports.
     let problems = problems.unique_by(|problem| (problem.node, &problem.hint));
     let findings = problems.map(|problem| match problem.node == local_node {
-        true => Finding::fail(CHECK, describe(problem), &problem.hint),
-        false => Finding::note(CHECK, describe(problem), &problem.hint),
+        true => Finding::fail(CHECK, describe(problem, &nodes), &problem.hint),
+        false => Finding::note(CHECK, describe(problem, &nodes), &problem.hint),
     });
     let mut findings: Vec<Finding> = findings.collect();
     if findings.is_empty() {

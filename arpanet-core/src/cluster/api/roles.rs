@@ -198,7 +198,8 @@ impl Cluster {
             let view = node.view();
             if !view.members.is_running(address) {
                 return Err(node_down_error(&holder).with_hint(format!(
-                    "start it first, or remove it if it is lost: arpanet2 forget {address}"
+                    "start it first, or remove it if it is lost: arpanet2 forget {}",
+                    holder.name
                 )));
             }
             view.roles().check_role_changes_supported()?;
@@ -208,7 +209,7 @@ impl Cluster {
                     .running_servers()
                     .all(|server| server.node == address)
             {
-                let message = format!("node {address} is the last server that is running");
+                let message = format!("{} is the last server that is running", holder.name);
                 return Err(Error::new(ErrorKind::Conflict, message)
                     .with_hint("make another node a server first: arpanet2 promote NODE"));
             }

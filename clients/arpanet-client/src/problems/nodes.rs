@@ -98,13 +98,13 @@ pub(super) fn of_members(state: &ClusterState) -> Vec<Problem> {
     {
         let (address, name) = (node.address, state.describe(node.address));
         problems.push(if is_up(node) {
-            let hint = format!("`arpanet2 undrain {address}` returns its services to DNS and ingress");
+            let hint = format!("`arpanet2 undrain {}` returns its services to DNS and ingress", node.name);
             Problem::new(ProblemKind::Node, Note, format!("node {name} is drained"), hint).about([subject(address)])
         } else if let Some(problem) = of_lost_relay(state, address) {
             problem
         } else {
             let hint = format!(
-                "check its host, agent and firewall; if the host is lost for good, run `arpanet2 forget {address}` on a server"
+                "check its host, agent and firewall; if the host is lost for good, run `arpanet2 forget {}` on a server", node.name
             );
             let problem = Problem::new(ProblemKind::NodesDown, Failure, format!("node {name} is down"), hint);
             problem.detail(last_seen(state, address)).about(with_containers(state, address))

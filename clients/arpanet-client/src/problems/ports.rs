@@ -55,7 +55,7 @@ pub(super) fn of_home_nodes(state: &ClusterState) -> Vec<Problem> {
     }
     let local = &state.details.status.node.name;
     Vec::from_iter(closed.into_iter().map(|(home, ports)| {
-        let command = format!("`arpanet2 forget {home} --home {local}`");
+        let command = format!("`arpanet2 forget {} --home {local}`", state.node_name(home));
         let (cause, hint) = match state.node(home) {
             Some(_) => (
                 format!("{} is down", state.describe(home)),

@@ -10,6 +10,8 @@ use crate::TransportProtocol;
 use crate::netfilter::{Attributes, attributes};
 
 const NFT_META_OIFKIND: i32 = 27;
+const NFT_SOCKET_TRANSPARENT: i32 = 0;
+const NFT_SOCKET_WILDCARD: i32 = 2;
 const NFT_CT_ZONE: i32 = 17;
 const NFT_CT_DST_IP: i32 = 20;
 pub(super) const NFT_OBJECT_CT_TIMEOUT: i32 = 7;
@@ -32,7 +34,7 @@ enum Location {
     Packet(i32),
     Connection(i32),
     Route(i32),
-    Socket,
+    Socket(i32),
     Random(u32, u32),
 }
 
@@ -60,7 +62,8 @@ fn location(field: Field) -> Location {
         Field::OriginalDestination | Field::ReplyDestination => Connection(NFT_CT_DST_IP),
         Field::DestinationType => Route(NFT_FIB_RESULT_ADDRTYPE),
         Field::DestinationLink => Route(NFT_FIB_RESULT_OIF),
-        Field::SocketIsTransparent => Socket,
+        Field::SocketIsTransparent => Socket(NFT_SOCKET_TRANSPARENT),
+        Field::SocketIsWildcard => Socket(NFT_SOCKET_WILDCARD),
         Field::Random { first, count } => Random(first, count),
     }
 }
@@ -247,7 +250,9 @@ impl Expressions {
                 self.push("fib", &into.number(2, result).number(3, NFTA_FIB_F_DADDR))
             }
             // `NFTA_SOCKET_{KEY,DREG}`
-            Location::Socket => self.push("socket", &attributes().number(1, 0).number(2, register)),
+            Location::Socket(key) => {
+                self.push("socket", &attributes().number(1, key).number(2, register))
+            }
             // `NFTA_NG_{DREG,MODULUS,TYPE,OFFSET}`
             Location::Random(first, count) => {
                 let random = into

@@ -64,6 +64,8 @@ pub enum Field {
     },
     /// `ct reply ip daddr`
     ReplyDestination,
+    /// `socket wildcard`, one byte, since Linux 5.10. The rule ends if the packet belongs to no local socket.
+    SocketIsWildcard,
 }
 
 impl Field {
@@ -78,7 +80,10 @@ impl Field {
             Self::SourcePort | Self::DestinationPort => (2, 13),
             Self::IpHeaderBytes { length, .. } => (length as usize, 4),
             Self::TransportWord(_) | Self::UrgentPointer | Self::OriginalZone => (2, 4),
-            Self::TcpFlags | Self::ConnectionDirection | Self::SocketIsTransparent => (1, 4),
+            Self::TcpFlags
+            | Self::ConnectionDirection
+            | Self::SocketIsTransparent
+            | Self::SocketIsWildcard => (1, 4),
             Self::InputLinkIndex | Self::DestinationLink => (4, 20),
             Self::InputLinkName | Self::OutputLinkName => (16, 41),
             // nft(8) needs a type with a fixed length. That of marks has the host's byte order.

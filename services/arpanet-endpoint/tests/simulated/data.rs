@@ -101,7 +101,7 @@ async fn a_lost_container_with_any_kind_of_volume_is_not_replaced() {
     for (service, texts) in [
         (
             Service::with_anonymous_volume("db"),
-            ["the anonymous volume at /data", "arpanet.disposable=true"],
+            ["the anonymous volume at /data", "arpanet2 forget"],
         ),
         (
             Service::with_nfs("db"),
@@ -130,7 +130,7 @@ async fn a_lost_container_with_any_kind_of_volume_is_not_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_label_of_the_hint_frees_a_cache() {
+async fn a_label_frees_a_cache_but_no_hint_suggests_it() {
     let cache = Service::with_anonymous_volume("cache");
     let disposable = [cache.clone().label("arpanet.disposable", "true")];
     for is_lost in [true, false] {
@@ -144,12 +144,16 @@ async fn the_label_of_the_hint_frees_a_cache() {
                 .await
                 .unwrap(),
         }
+        let client = cluster.docker(0);
+        let refusal = client.converge(std::slice::from_ref(&cache), true).await;
+        assert!(!format!("{refusal:?}").contains("disposable"));
         assert_refused(
-            cluster
-                .docker(0)
-                .converge(std::slice::from_ref(&cache), true)
-                .await,
-            &["arpanet.disposable=true"],
+            refusal,
+            &[if is_lost {
+                "arpanet2 forget"
+            } else {
+                "--volumes"
+            }],
         );
         cluster.docker(0).up(&disposable).await.unwrap();
         cluster.heal().await;

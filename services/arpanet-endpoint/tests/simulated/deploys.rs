@@ -427,7 +427,7 @@ async fn invalid_labels_are_refused_with_their_cause() {
         ),
         (
             first(Service::with_anonymous_volume("db")),
-            "arpanet.disposable=true",
+            "remove the label",
         ),
         (first(fixed), "it has a fixed address"),
         (

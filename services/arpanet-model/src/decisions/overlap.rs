@@ -13,9 +13,8 @@ use crate::docker::{Binding, Container, Labels, Settings, Status, labels};
 use crate::error::{Error, Result};
 
 use crate::model::{
-    AnyContainer, Capability, ContainerSummary, DISPOSABLE_HINT, Data, DataKind, Defect,
-    Dependencies, EngineInfo, Generation, Order, OriginalRequest, Place, ServiceId, Workload,
-    policy, routing_version,
+    AnyContainer, Capability, ContainerSummary, Data, DataKind, Defect, Dependencies, EngineInfo,
+    Generation, Order, OriginalRequest, Place, ServiceId, Workload, policy, routing_version,
 };
 
 const SHAREABLE_HINT: &str = "use stop-first; or add the label arpanet.shareable=true if two versions may use that data at once, as for uploads";
@@ -269,10 +268,8 @@ fn may_overlap(survey: &Survey, ports: &Publication<'_>) -> Result<bool> {
     };
     match footprint.collision() {
         Some(cause) if is_requested => {
-            Err(refusal(name, &cause).with_hint(match data.is_empty() {
-                true => format!("remove the label, or use {}", policy::STOP_FIRST),
-                false => DISPOSABLE_HINT.to_owned(),
-            }))
+            let hint = format!("remove the label, or use {}", policy::STOP_FIRST);
+            Err(refusal(name, &cause).with_hint(hint))
         }
         collision => Ok(collision.is_none()),
     }

@@ -13,8 +13,7 @@ use super::survey::Survey;
 use crate::docker::{Labels, is_anonymous, labels};
 use crate::error::{Error, Result};
 use crate::model::{
-    Capability, DISPOSABLE_HINT, Node, Original, PathLocation, Pull, Readiness, ServiceId,
-    VolumeLocation,
+    Capability, Node, Original, PathLocation, Pull, Readiness, ServiceId, VolumeLocation,
 };
 
 /// The entry node keeps a project's volumes unless another node is better by this factor, because paths can join them only there.
@@ -327,8 +326,9 @@ impl<'a> Ties<'a> {
                 "to move {path}, remove its containers, copy it to the other host, rename it on {name}, and run the command on that host"
             ))
         } else {
-            (self.volumes.iter().any(|volume| is_anonymous(&volume.name)))
-                .then(|| DISPOSABLE_HINT.to_owned())
+            (self.volumes.iter().any(|volume| is_anonymous(&volume.name))).then(|| {
+                "move its volumes first: arpanet2 move CONTAINER --volumes --to NODE".to_owned()
+            })
         }
     }
 }

@@ -10,9 +10,6 @@ use serde::{Deserialize, Serialize};
 use super::{Workload, policy};
 use crate::docker::{Container, Labels, Mount};
 
-/// The end of a hint for a refusal that an anonymous volume has caused.
-pub const DISPOSABLE_HINT: &str = "if its anonymous volumes are only a cache, give the container the label arpanet.disposable=true";
-
 /// `Display` writes the words before the [name](Data::name).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -2,7 +2,7 @@
 
 use arpanet_core::NodeAddr;
 
-use super::{AnyContainer, ContainerSummary, DISPOSABLE_HINT, Link, LinkState, Node, Place};
+use super::{AnyContainer, ContainerSummary, Link, LinkState, Node, Place};
 use crate::docker::Container;
 use crate::error::{Error, Result};
 
@@ -76,11 +76,7 @@ impl<L: Link> LostContainer<L> {
             )),
             Some(data) => {
                 let subject = format!("the container {name} and {data} are");
-                let mut error = self.node.unreachable(&subject);
-                if container.has_only_anonymous_volumes() {
-                    error.hint = error.hint.map(|hint| format!("{hint}; {DISPOSABLE_HINT}"));
-                }
-                error
+                self.node.unreachable(&subject)
             }
             None if container.place() == Place::Next => {
                 let subject = format!("the successor of {} is", container.replica());

@@ -32,7 +32,7 @@ pub use self::access::Access;
 pub use self::caller::{Caller, CallerKind};
 pub use self::capability::Capability;
 pub use self::condition::{Condition, Defect};
-pub use self::data::{DISPOSABLE_HINT, Data, DataKind, data_of};
+pub use self::data::{Data, DataKind, data_of};
 pub use self::desired::{
     DesiredState, DesiredStates, Difference, Intent, NUMBER_MARK, Observation, PendingRollout,
     Project, ReleaseHeader, ReleaseKind, ReleaseLog, RevisionNotes, RunState, ServiceVersion,

@@ -239,3 +239,24 @@ fn deploys_and_patch_day_are_quiet_and_a_dead_host_gives_one_message() {
     );
     assert_eq!(receiver.bodies("/blog"), [""; 0]);
 }
+
+#[arpanet_live::needs(root)]
+#[test]
+fn the_loss_of_a_server_that_does_not_send_is_reported_once() {
+    let lab = TestLab::start(4);
+    lab.create_cluster();
+    let receiver = Receiver::start(&lab);
+    lab.arpanet2("node3", &format!("alerts add {URL}/all"));
+    lab.power_off("node2");
+    assert_text(
+        &receiver.expect("/all", 1),
+        "firing",
+        &["node2 (0.2) is down", "forget node2"],
+    );
+    lab.reboot("node2");
+    assert_text(
+        &receiver.expect("/all", 2),
+        "resolved",
+        &["over: node node2"],
+    );
+}

@@ -273,7 +273,7 @@ fn a_peer_whose_only_relay_dies_is_not_offered_for_removal() {
         status,
     );
     check_for(Duration::from_secs(5), || {
-        assert!(!status().contains("forget 0.3"))
+        assert!(!status().contains("arpanet2 forget"))
     });
 }
 

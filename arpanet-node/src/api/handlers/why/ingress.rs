@@ -127,13 +127,13 @@ fn trace(Entry { node, ip }: &Entry, status: &IngressStatus) -> Result<Vec<Trace
             None => format!("the ingress port {port} belongs to {service}"),
         },
     )];
-    let mut problems = status.problems.iter();
+    let (name, mut problems) = (&node.name, status.problems.iter());
     let problem = problems.find(|it| it.node == address && it.container.is_none());
     let accepts = accepting_addresses(&node.labels)?;
     steps.push(match problem {
         _ if node.state == MemberState::Down => TraceStep::stops(
             TraceStage::Member,
-            format!("node {address} is down"),
+            format!("{name} is down"),
             match status.home {
                 Some(_) => HOME_HINT,
                 None => "clients must use another node until it returns",
@@ -141,25 +141,25 @@ fn trace(Entry { node, ip }: &Entry, status: &IngressStatus) -> Result<Vec<Trace
         ),
         _ if status.home.is_some_and(|home| home != address) => TraceStep::stops(
             TraceStage::Rule,
-            format!("node {address} is not the home node of that port"),
+            format!("{name} is not the home node of that port"),
             HOME_HINT,
         ),
         _ if status.home.is_none() && node.has_closed_ingress => TraceStep::stops(
             TraceStage::Rule,
-            format!("node {address} is drained, and has closed its ports of ingress"),
-            format!("arpanet2 undrain {address} opens them"),
+            format!("{name} is drained, and has closed its ports of ingress"),
+            format!("arpanet2 undrain {name} opens them"),
         ),
         _ if status.home.is_none() && !accepts.iter().any(|prefix| prefix.contains(ip)) => {
             TraceStep::stops(
                 TraceStage::Rule,
-                format!("the label arpanet.ingress of node {address} excludes {ip}"),
-                format!("arpanet2 label {address} arpanet.ingress- removes that limit"),
+                format!("the label arpanet.ingress of {name} excludes {ip}"),
+                format!("arpanet2 label {name} arpanet.ingress- removes that limit"),
             )
         }
         Some(problem) => TraceStep::stops(TraceStage::Rule, &problem.message, &problem.hint),
         None => TraceStep::passes(
             TraceStage::Rule,
-            format!("node {address} forwards it from {ip}, and keeps the client's address"),
+            format!("{name} forwards it from {ip}, and keeps the client's address"),
         ),
     });
     if !is_stopped(&steps) {

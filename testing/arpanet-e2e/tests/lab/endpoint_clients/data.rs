@@ -89,7 +89,7 @@ fn keeps_paths_and_anonymous_volumes(compose: Compose) {
     let output = app.try_run("node1", "docker compose up -d queue");
     assert_contains(
         &output.err,
-        &["the anonymous volume at /data", "arpanet.disposable=true"],
+        &["the anonymous volume at /data", "arpanet2 forget"],
     );
     app.lab.heal();
     wait_for_success(|| app.lab.try_arpanet2("node1", "status --check"));

@@ -1,16 +1,17 @@
 //! The kernel of the home node forwards published ports, and nothing that an engine offers is lost.
 
 use std::collections::BTreeSet;
-use std::net::{TcpListener, UdpSocket};
+use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use arpanet_lab::IpFamily;
+use arpanet_netlink::Namespace;
 
 use super::project::{Compose, Project};
 use super::wait_for_all_engines;
 use crate::ingress::server::{Flow, Server, connect, echo, greeting, read_greeting};
 use crate::test_lab::{assert_contains, block_on};
-use crate::waiting::{check_for, wait_for_eq, wait_for_text};
+use crate::waiting::{TIMEOUT, check_for, wait_for_eq, wait_for_text};
 
 const HOME: &str = "192.168.8.120:8080";
 const HOME_IPV6: &str = "[2001:db8:8::120]:8080";
@@ -220,11 +221,71 @@ fn the_ports_work_without_the_userland_proxy_and_get_a_new_home() {
     let offer = "arpanet2 forget 0.14 --home node1";
     assert_contains(
         &lab.try_arpanet2("node1", "forget node3 --yes").err,
-        &["8080/tcp of shop", offer],
+        &["8080/tcp of shop", "arpanet2 forget node3 --home node1"],
     );
     assert_contains(&lab.try_arpanet2("node1", "status --check").out, &[offer]);
     lab.arpanet2("node1", offer.trim_start_matches("arpanet2 "));
     wait_for_eq("web-1 192.168.8.121", || {
         greeting(&lab.namespace("node2"), HOME)
     });
+}
+
+/// coturn binds its relay ports like this.
+#[arpanet_live::needs(docker, current-docker, clients)]
+#[test]
+fn a_program_at_the_address_of_its_container_gets_the_ports_that_the_engine_binds() {
+    let project = Project::new(Compose::V2);
+    let (lab, wait) = (&project.lab, Some(Duration::from_millis(300)));
+    let client = lab.namespace("node3");
+    // Only the second container has a record of its ports, and thereby routes for ingress.
+    for (name, ports) in [("many", "4000-4200"), ("few", "4000-4010")] {
+        let options = format!("-p {ports}:{ports}/udp -p 8080:80 -p 8081:81 --network turn");
+        project.run(
+            "node1",
+            &format!(
+                "docker network inspect turn || docker network create turn
+            docker run -d --name {name} -l arpanet.node=node1 {options} arpanet2-lab sleep 600"
+            ),
+        );
+        let ip = lab.docker("node1", &format!("exec {name} hostname -i"));
+        let container = lab.container_namespace("node1", name);
+        let bind = |namespace: &Namespace, address: &str| {
+            let socket = namespace.run(|| UdpSocket::bind(address).unwrap()).unwrap();
+            socket.set_read_timeout(wait).unwrap();
+            socket
+        };
+        let sender_of = |socket: &UdpSocket| socket.recv_from(&mut [0; 8]).ok().map(|it| it.1);
+
+        for (address, port) in [(&*ip, 4001), ("0.0.0.0", 4002)] {
+            let server = bind(&container, &format!("{address}:{port}"));
+            let public = format!("192.168.8.120:{port}");
+            wait_for_eq(Some(public.parse().unwrap()), || {
+                let peer = bind(&client, "0.0.0.0:0");
+                peer.send_to(b"ping", &public).unwrap();
+                server.send_to(b"pong", sender_of(&server)?).unwrap();
+                sender_of(&peer)
+            });
+        }
+        let (relay, peer) = (
+            bind(&container, &format!("{ip}:4003")),
+            bind(&client, "0.0.0.0:5000"),
+        );
+        relay.send_to(b"ping", "192.168.8.122:5000").unwrap();
+        peer.set_read_timeout(Some(TIMEOUT)).unwrap();
+        relay.set_read_timeout(Some(TIMEOUT)).unwrap();
+        peer.send_to(b"pong", sender_of(&peer).unwrap()).unwrap();
+        assert_eq!(sender_of(&relay), "192.168.8.122:5000".parse().ok());
+
+        let listener = container
+            .run(|| TcpListener::bind(format!("{ip}:80")))
+            .unwrap()
+            .unwrap();
+        let _stream = client.run(|| TcpStream::connect(HOME)).unwrap().unwrap();
+        assert_eq!(
+            listener.accept().unwrap().1.ip().to_string(),
+            "192.168.8.122"
+        );
+        assert_eq!(greeting(&client, "192.168.8.120:8081"), REFUSED);
+        project.run("node1", &format!("docker rm -f {name}"));
+    }
 }

@@ -135,7 +135,7 @@ fn a_drain_closes_the_ports_of_its_node_on_request() {
     let diagnosis = diagnosis.out + &diagnosis.err;
     assert_contains(
         &diagnosis,
-        &["has closed its ports of ingress", "undrain 0.1"],
+        &["has closed its ports of ingress", "undrain node1"],
     );
     lab.restart_agent("node1");
     assert!(is_refused());

@@ -27,7 +27,7 @@ fn follows_a_host_that_dies_a_broken_link_and_the_loss_of_its_agent() {
         ".problems",
         &[
             "Node node3 (0.14) is down",
-            "arpanet2 forget 0.14",
+            "arpanet2 forget node3",
             "Service db has no instance in DNS",
         ],
     );

@@ -1,6 +1,7 @@
 //! Amounts of memory and CPU time as text.
 
 use arpanet_core::Result;
+pub(crate) use arpanet_core::format_bytes;
 
 use crate::error_output::usage_error;
 
@@ -28,14 +29,6 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64> {
         return Err(usage_error(message, hint));
     };
     Ok((number * (1u64 << shift) as f64).ceil() as u64)
-}
-
-/// Formats a size with a binary unit, as `df -h` does.
-pub(crate) fn format_bytes(bytes: u64) -> String {
-    let exponent = (bytes.max(1).ilog2() / 10).min(5);
-    let number = bytes as f64 / (1u64 << (10 * exponent)) as f64;
-    let unit = ["B", "K", "M", "G", "T", "P"][exponent as usize];
-    format!("{number:.*}{unit}", usize::from(number < 10.0))
 }
 
 /// Parses a number of CPUs, and returns it in thousandths.
@@ -67,14 +60,6 @@ pub(crate) fn format_time(seconds: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn formats_sizes_as_df_does() {
-        assert_eq!(
-            [512 << 20, 15 << 29, 2 << 40].map(format_bytes),
-            ["512M", "7.5G", "2.0T"]
-        );
-    }
 
     #[test]
     fn parses_sizes_and_cpus_as_docker_does() {

@@ -41,11 +41,10 @@ pub use self::membership::{admission, roster};
 #[allow(deprecated)]
 #[deprecated = "these names belong to the cluster endpoint"]
 pub use self::renamed::replacement;
-use self::support::time_format;
 #[doc(inline)]
 pub use self::support::{blocking, random, task, watch};
 #[doc(hidden)]
-pub use self::support::{frame, unstructured};
+pub use self::support::{frame, size_format::format_bytes, time_format, unstructured};
 
 #[doc(inline)]
 pub use self::addr::{AppAddr, AppNet, NodeAddr, SystemSubnet};

@@ -123,7 +123,16 @@ fn describe(change: &StateChange, nodes: &NodeNames) -> String {
                 Some(node) => format!("; {} on {} is {}", it.name, nodes.of(node), it.state),
                 None => format!("; {} is missing", it.name),
             });
-            let failed = failed.chain(service.deploy.map(|it| format!("; {it}")));
+            let exits = service.containers.iter().filter_map(|it| {
+                Some(format!(
+                    "; last exit: {} {}",
+                    it.name,
+                    it.last_exit.filter(|exit| exit.code != 0)?
+                ))
+            });
+            let failed = failed
+                .chain(exits)
+                .chain(service.deploy.map(|it| format!("; {it}")));
             let state = format!(
                 "{} of {} running{}",
                 service.running,

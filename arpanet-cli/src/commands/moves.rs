@@ -118,22 +118,9 @@ async fn follow(context: &CommandContext, request: &MoveRequest) -> Result<Vec<M
             print_message(printable(&line));
             printed = Instant::now();
         }
-        let is_same = |it: &&mut MoveEvent| {
-            (&it.name, &it.from) == (name, from) && it.state != MoveState::Ports
-        };
-        match results
-            .iter_mut()
-            .find(is_same)
-            .filter(|_| *state != MoveState::Ports)
-        {
-            Some(earlier) => *earlier = event,
-            None => results.push(event),
-        }
+        event.add_to(&mut results);
     }
-    match !request.dry_run
-        && results.iter().any(|it| {
-            [MoveState::Planned, MoveState::Moving, MoveState::Copying].contains(&it.state)
-        }) {
+    match !request.dry_run && results.iter().any(|it| it.state.is_under_way()) {
         true => Err(unfinished(AGENT_ENDED)),
         false => Ok(results),
     }

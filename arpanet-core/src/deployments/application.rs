@@ -5,15 +5,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddrV4;
+use std::time::SystemTime;
 
 use derive_more::{Constructor, Display};
 use serde::{Deserialize, Serialize};
 
-use crate::NodeAddr;
+pub use super::exit::Exit;
 use crate::deployments::revision::Revision;
 use crate::relocation::{FailoverObstacle, ProtectedContainer};
 #[doc(hidden)]
 pub use crate::renamed::application::*;
+use crate::{NodeAddr, time_format};
 
 /// The applications of all nodes. A node that is unreachable counts with its last known containers and data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +44,9 @@ pub struct Applications {
     /// The engines of live nodes that do not work, by their own node's verdict.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub engine_faults: BTreeMap<NodeAddr, EngineFault>,
+    /// For each node with a full disk, what takes the most space there. The largest one is first.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub disk_users: BTreeMap<NodeAddr, Vec<DiskUser>>,
     /// The sum of the memory limits of the running containers that an endpoint has created on each node, in bytes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub memory_limits: BTreeMap<NodeAddr, u64>,
@@ -148,6 +153,17 @@ pub enum EngineFault {
     #[serde(other)]
     #[display("has an engine that does not work")]
     Unknown,
+}
+
+/// Something that takes space on the disk of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct DiskUser {
+    /// The object, such as "the volume shop_data".
+    pub object: String,
+    /// Its size in bytes.
+    pub bytes: u64,
 }
 
 /// An object that a move has replaced, or a client has removed, and that its engine does not remove. Its node keeps trying.
@@ -312,6 +328,20 @@ pub struct ServiceContainer {
     /// The same for programs, if the state has several causes that need different remedies. Nodes of version 0.1.3 report none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<Cause>,
+    /// When it has last started, by the clock of its host, in JSON as in RFC 3339. A node of version 0.1.5 reports no starts and exits.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        with = "time_format::rfc3339"
+    )]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub started_at: Option<SystemTime>,
+    /// How often it has started again after an exit. A new container, as after a deploy or a move, begins with 0.
+    #[serde(default)]
+    pub restarts: u32,
+    /// Its last end by itself, or by a kill. A stop does not count. This stays after a restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_exit: Option<Exit>,
 }
 
 impl ServiceContainer {
@@ -329,6 +359,9 @@ impl ServiceContainer {
             state,
             reason,
             cause: None,
+            started_at: None,
+            restarts: 0,
+            last_exit: None,
         }
     }
 }
@@ -376,6 +409,9 @@ pub enum Cause {
     /// It has another revision than the current one of its service.
     #[display("has another revision than the desired one")]
     Outdated,
+    /// Its node has stopped it, because its service has exceeded its [limit](crate::deployment::ServiceSpec::disk_bytes). Its reason has the limit.
+    #[display("was stopped at its disk limit")]
+    DiskLimit,
     /// A cause of a later version.
     #[serde(other)]
     #[display("has failed")]

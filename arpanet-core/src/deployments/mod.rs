@@ -5,6 +5,7 @@ pub mod backup;
 pub mod cluster_api;
 pub mod constraint;
 pub mod deployment;
+mod exit;
 pub(crate) mod release;
 pub mod relocation;
 pub(crate) mod revision;

@@ -105,6 +105,29 @@ impl MoveEvent {
             hint: None,
         }
     }
+
+    /// Adds it to a list that has only the last event of each container.
+    pub fn add_to(self, results: &mut Vec<Self>) {
+        let is_same = |other: &&mut Self| {
+            other.name == self.name && other.from == self.from && other.state != MoveState::Ports
+        };
+        match results
+            .iter_mut()
+            .find(is_same)
+            .filter(|_| self.state != MoveState::Ports)
+        {
+            Some(earlier) => *earlier = self,
+            None => results.push(self),
+        }
+    }
+}
+
+impl MoveState {
+    /// Whether a further event follows, unless the request is a dry run.
+    #[must_use]
+    pub const fn is_under_way(self) -> bool {
+        matches!(self, Self::Planned | Self::Moving | Self::Copying)
+    }
 }
 
 /// The stage of a [`MoveEvent`].

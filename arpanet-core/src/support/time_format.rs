@@ -24,12 +24,28 @@ pub(crate) fn duration<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Dur
     Option::deserialize(input)?.map(parse).transpose()
 }
 
+/// Also accepts a space for the plus sign of an offset, because a query that is not encoded has that.
+fn parse_time(text: &str) -> Option<SystemTime> {
+    let (local, offset) = text.split_at_checked(text.len().checked_sub("+00:00".len())?)?;
+    let Some((sign @ ("+" | " " | "-"), offset)) = offset.split_at_checked(1) else {
+        return humantime::parse_rfc3339(text).ok();
+    };
+    let (hours, minutes) = offset.split_once(':')?;
+    let offset =
+        Duration::from_secs(hours.parse::<u64>().ok()? * 3_600 + minutes.parse::<u64>().ok()? * 60);
+    let time = humantime::parse_rfc3339(&format!("{local}Z")).ok()?;
+    match sign {
+        "-" => time.checked_add(offset),
+        _ => time.checked_sub(offset),
+    }
+}
+
 /// An optional time as a text of RFC 3339, in UTC.
-pub(crate) mod rfc3339 {
+pub mod rfc3339 {
     use super::*;
 
-    #[expect(clippy::ref_option, reason = "serde passes a reference to the field")]
-    pub(crate) fn serialize<S: Serializer>(
+    /// Writes the time with nanoseconds.
+    pub fn serialize<S: Serializer>(
         time: &Option<SystemTime>,
         output: S,
     ) -> Result<S::Ok, S::Error> {
@@ -40,10 +56,61 @@ pub(crate) mod rfc3339 {
         }
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+    /// Reads a time with any offset from UTC.
+    pub fn deserialize<'de, D: Deserializer<'de>>(
         input: D,
     ) -> Result<Option<SystemTime>, D::Error> {
-        let parse = |text: String| humantime::parse_rfc3339(&text).map_err(D::Error::custom);
+        let parse = |text: String| {
+            let invalid = || {
+                D::Error::custom(format!(
+                    "{text:?} is not a time such as 2027-01-04T12:00:00Z"
+                ))
+            };
+            parse_time(&text).ok_or_else(invalid)
+        };
         Option::deserialize(input)?.map(parse).transpose()
+    }
+}
+
+/// Same as [`rfc3339`], for a time that is always present.
+pub(crate) mod required_rfc3339 {
+    use super::*;
+
+    pub(crate) fn serialize<S: Serializer>(
+        time: &SystemTime,
+        output: S,
+    ) -> Result<S::Ok, S::Error> {
+        rfc3339::serialize(&Some(*time), output)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<SystemTime, D::Error> {
+        rfc3339::deserialize(input)?.ok_or_else(|| D::Error::custom("the time is missing"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_times_with_any_offset() {
+        let noon = humantime::parse_rfc3339("2027-01-04T12:00:00.5Z").ok();
+        for end in [
+            "12:00:00.5Z",
+            "12:00:00.500+00:00",
+            "13:30:00.5 01:30",
+            "07:00:00.5-05:00",
+        ] {
+            assert_eq!(parse_time(&format!("2027-01-04T{end}")), noon, "{end}");
+        }
+        for text in [
+            "",
+            "1799064000",
+            "2027-01-04",
+            "2027-01-04T12:00:00",
+            "äääääää",
+        ] {
+            assert_eq!(parse_time(text), None, "{text}");
+        }
     }
 }

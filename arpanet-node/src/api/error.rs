@@ -31,6 +31,8 @@ impl IntoResponse for ApiError {
             ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::Timeout => StatusCode::GATEWAY_TIMEOUT,
             ErrorKind::Unsupported => StatusCode::NOT_IMPLEMENTED,
+            // Clients and proxies would repeat a request after a status of 5xx.
+            ErrorKind::RolledBack | ErrorKind::NotReady => StatusCode::UNPROCESSABLE_ENTITY,
             ErrorKind::Exhausted => StatusCode::INSUFFICIENT_STORAGE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };

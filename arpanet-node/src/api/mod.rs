@@ -4,6 +4,7 @@
 //! [`error`] turns all errors into JSON. Requests and responses are types of `arpanet-client` and `arpanet-core`.
 
 mod error;
+mod forms;
 mod handlers;
 mod json_object;
 pub(crate) mod metrics;

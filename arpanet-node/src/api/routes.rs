@@ -5,6 +5,7 @@ use axum::Json;
 use axum::extract::{DefaultBodyLimit, FromRef};
 use axum::http::Method;
 
+use super::forms::{Plain, Streaming};
 use super::handlers::{
     addresses, alerts, backups, cluster, containers, deployments, events, https, images, ingress,
     keys, kv, moves, networks, problems, records, roles, services, status, tokens, why,
@@ -81,27 +82,32 @@ fn cluster() -> Routes<NodeParts> {
 #[rustfmt::skip]
 fn deployments() -> Routes<NodeParts> {
     Routes::new("deployments")
-        .add(POST, "/v1/deployments", "apply_service", deployments::apply, "Creates, updates or scales a service, and streams the progress and the result; it continues if the client disconnects")
+        .add_long("/v1/deployments", "apply_service", deployments::apply::<Streaming>, deployments::apply::<Plain>, "Creates, updates or scales a service, and streams the progress and the result; it continues if the client disconnects")
         .add(GET, "/v1/deployments", "list_deployments", deployments::list, "Lists the services of this API and of Compose, with their replicas and versions")
         .add(GET, "/v1/deployments/{project}/{service}", "read_deployment", deployments::get, "Returns the replicas and the version of a service")
-        .add(DELETE, "/v1/deployments/{project}/{service}", "remove_deployment", deployments::remove, "Removes a service, and keeps its volumes by default; a second call changes nothing")
+        .add(DELETE, "/v1/deployments/{project}/{service}", "remove_deployment", deployments::remove, "Cancels a deploy, removes a service, and keeps its volumes by default; a second call changes nothing")
         .add(GET, "/v1/deployments/{project}/{service}/logs", "read_deployment_logs", deployments::logs, "Streams the output of all replicas and running commands of a service")
         .add(GET, "/v1/deployments/{project}/{service}/logs/{version}", "read_past_logs", deployments::past_logs, "Returns the end of the log of each replica of a past version: `previous` or `failed`")
         .add(GET, "/v1/deployments/{project}/{service}/spec", "read_deployment_spec", deployments::spec, "Returns the spec of the last apply or rollback; services of Compose have none")
         .add(GET, "/v1/deployments/{project}/{service}/history", "list_revisions", deployments::history, "Lists the last three revisions of a service, with the current one first")
-        .add(POST, "/v1/deployments/{project}/{service}/rollback", "roll_back_service", deployments::rollback, "Deploys an earlier revision, and streams the progress and the result; the body is optional, and a second call without `to` undoes the first")
-        .add(POST, "/v1/deployments/{project}/{service}/scale", "scale_service", deployments::scale, "Gives a service another number of replicas, and streams the progress and the result")
-        .add(POST, "/v1/deployments/{project}/{service}/stop", "stop_service", deployments::stop, "Stops all replicas and keeps the service, and streams the progress and the result")
-        .add(POST, "/v1/deployments/{project}/{service}/start", "start_service", deployments::start, "Starts the stopped replicas, and streams the progress and the result")
-        .add(POST, "/v1/deployments/{project}/{service}/restart", "restart_service", deployments::restart, "Restarts the replicas one at a time, and streams the progress and the result")
+        .add_long("/v1/deployments/{project}/{service}/rollback", "roll_back_service", deployments::rollback::<Streaming>, deployments::rollback::<Plain>, "Deploys an earlier revision, and streams the progress and the result; the body is optional, and a second call without `to` undoes the first")
+        .add_long("/v1/deployments/{project}/{service}/scale", "scale_service", deployments::scale::<Streaming>, deployments::scale::<Plain>, "Gives a service another number of replicas, and streams the progress and the result")
+        .add_long("/v1/deployments/{project}/{service}/stop", "stop_service", deployments::stop::<Streaming>, deployments::stop::<Plain>, "Cancels a deploy, stops all replicas and keeps the service, and streams the progress and the result")
+        .add_long("/v1/deployments/{project}/{service}/start", "start_service", deployments::start::<Streaming>, deployments::start::<Plain>, "Starts the stopped replicas, and streams the progress and the result")
+        .add_long("/v1/deployments/{project}/{service}/restart", "restart_service", deployments::restart::<Streaming>, deployments::restart::<Plain>, "Restarts the replicas one at a time, and streams the progress and the result")
+        .add(POST, "/v1/deployments/{project}/{service}/cancel", "cancel_deploy", deployments::cancel, "Rolls back the running deploy of a service, and ends those that wait for it; a second call changes nothing")
         .add(POST, "/v1/deployments/{project}/{service}/exec", "exec_in_replica", deployments::exec, "Runs a command in a running replica, with standard input and optionally a terminal")
-        .add(GET, "/v1/deployments/{project}/{service}/usage", "read_usage", deployments::usage, "Measures the processor time and the memory of each running container, which takes 1 to 2 s")
+        .add(GET, "/v1/deployments/{project}/{service}/usage", "read_usage", deployments::usage, "Measures the processor time, the memory and the disk space of each running container, which takes at least 1 to 2 s")
+        .add(GET, "/v1/projects/{project}/usage", "read_project_usage", deployments::project_usage, "Measures all containers, volumes and images of a project")
+        .add(DELETE, "/v1/projects/{project}", "remove_project", deployments::remove_project, "Removes all services of a project with its images, and keeps its volumes by default; a second call changes nothing")
         .add(GET, "/v1/projects/{project}/history", "list_releases", deployments::releases, "Lists the last three releases of a project and their changes, with the latest one first")
-        .add(POST, "/v1/projects/{project}/rollback", "roll_back_project", deployments::rollback_project, "Returns a project to an earlier release, and streams the progress and the result; the body is optional, and migrations are not undone")
+        .add_long("/v1/projects/{project}/rollback", "roll_back_project", deployments::rollback_project::<Streaming>, deployments::rollback_project::<Plain>, "Returns a project to an earlier release, and streams the progress and the result; the body is optional, and migrations are not undone")
         .add(PUT, "/v1/images", "upload_image", deployments::upload_image, "Loads the archive of one image under a name, and returns its id; the names in the archive are ignored")
+        .add(GET, "/v1/images", "list_images", deployments::list_images, "Lists the named images of all reachable nodes, with their sizes")
+        .add(DELETE, "/v1/images", "remove_image", deployments::remove_image, "Removes an image that no history has from all nodes; a second call changes nothing")
         .add(POST, "/v1/commands/interactive", "run_interactive_command", deployments::run_interactive, "Runs a command once like `/v1/commands`, with standard input and optionally a terminal")
-        .add(POST, "/v1/commands", "run_command", deployments::run, "Runs a command once in the image and networks of a service, and streams its output and its exit code")
-        .add(GET, "/v1/volumes", "list_volumes", deployments::list_volumes, "Lists the named volumes of all nodes")
+        .add_long("/v1/commands", "run_command", deployments::run, deployments::run_and_wait, "Runs a command once in the image and networks of a service, and streams its output and its exit code")
+        .add(GET, "/v1/volumes", "list_volumes", deployments::list_volumes, "Lists the named volumes of all nodes, with their sizes")
         .add(DELETE, "/v1/volumes/{name}", "remove_volume", deployments::remove_volume, "Deletes a volume that no container uses; a second call changes nothing")
 }
 
@@ -141,7 +147,7 @@ fn alerts() -> Routes<NodeParts> {
 fn containers() -> Routes<NodeParts> {
     Routes::new("containers")
         .add(GET, "/v1/cluster/containers", "list_cluster_containers", containers::list_all, "Lists the containers of all nodes, and the nodes that do not respond")
-        .add(POST, "/v1/moves", "move_containers", moves::run, "Moves containers of the cluster endpoint to other nodes, and streams the plan and the progress")
+        .add_long("/v1/moves", "move_containers", moves::run, moves::run_and_wait, "Moves containers of the cluster endpoint to other nodes, and streams the plan and the progress")
         .add(GET, "/v1/volumes/{name}/archive", "export_volume", moves::export_volume, "Streams the files of a volume of any node as a tar archive")
         .add(PUT, "/v1/volumes/{name}/archive", "import_volume", moves::import_volume, "Fills a new or existing volume from a tar archive in one step, and returns the name of its node")
         .add_for_any_node(GET, "/containers", "list_containers", containers::list, "Lists the containers, without the values of environment variables")
@@ -160,6 +166,7 @@ fn containers() -> Routes<NodeParts> {
 pub(super) fn images<S: Clone + Send + Sync + 'static>() -> Routes<S> where Cluster: FromRef<S> {
     Routes::new("containers")
         .add_for_any_node(POST, "/images/pull", "pull_image", images::pull, "Pulls an image, until the client disconnects")
+        .add_for_any_node(POST, "/images/pull/wait", "pull_image_and_wait", images::pull_and_wait, openapi::PLAIN_SUMMARY)
 }
 
 #[rustfmt::skip]

@@ -4,8 +4,9 @@ use std::sync::{Arc, Weak};
 
 use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, ExecRequest,
-    ImageArchive, LogLine, Operation, PastVersion, ProjectRollback, Release, ReplicaUsage,
-    Revision, RollbackRequest, ServiceRemoval, ServiceSpec, VolumeStatus,
+    ImageArchive, ImageStatus, LogLine, Operation, PastVersion, ProjectRollback, ProjectUsage,
+    Release, RemovalRequest, ReplicaUsage, Revision, RollbackRequest, ServiceRemoval, ServiceSpec,
+    UploadRequest, VolumeStatus,
 };
 use arpanet_core::runtime::{Exec, LogOptions};
 use arpanet_core::{Error, ErrorKind, Result};
@@ -147,6 +148,45 @@ impl Deployments for NodeDeployments {
 
     async fn upload_image(&self, name: &str, archive: ImageArchive) -> Result<String> {
         self.current().await?.upload_image(name, archive).await
+    }
+
+    async fn cancel(&self, name: &str) -> Result<Deployment> {
+        self.current().await?.cancel(name).await
+    }
+
+    async fn project_usage(&self, project: &str) -> Result<ProjectUsage> {
+        self.current().await?.project_usage(project).await
+    }
+
+    async fn upload_image_with(
+        &self,
+        request: &UploadRequest,
+        archive: ImageArchive,
+    ) -> Result<String> {
+        self.current()
+            .await?
+            .upload_image_with(request, archive)
+            .await
+    }
+
+    async fn images(&self) -> Result<Vec<ImageStatus>> {
+        self.current().await?.images().await
+    }
+
+    async fn remove_image(&self, name: &str) -> Result<()> {
+        self.current().await?.remove_image(name).await
+    }
+
+    async fn remove_with(&self, name: &str, request: RemovalRequest) -> Result<ServiceRemoval> {
+        self.current().await?.remove_with(name, request).await
+    }
+
+    async fn remove_project(
+        &self,
+        project: &str,
+        request: RemovalRequest,
+    ) -> Result<ServiceRemoval> {
+        self.current().await?.remove_project(project, request).await
     }
 
     async fn volumes(&self) -> Result<Vec<VolumeStatus>> {

@@ -24,7 +24,8 @@ pub use self::cluster_wide::{
 };
 pub use self::ingress::ListedIngress;
 pub use self::operations::{
-    ImageQuery, InteractiveCommand, OperationLine, RemovalQuery, ScaleRequest, SpecQuery,
+    CommandResult, ImageQuery, InteractiveCommand, LogStart, OperationLine, ProjectQuery,
+    RemovalQuery, ScaleRequest, SpecQuery,
 };
 pub use self::status_details::StatusDetails;
 use crate::error_report::ErrorReport;

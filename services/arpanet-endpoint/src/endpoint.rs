@@ -105,6 +105,7 @@ impl Endpoint {
             nodes: watch::Sender::default(),
             node_source: Default::default(),
             locks: Default::default(),
+            cancellations: Default::default(),
             first_calls: Default::default(),
             is_hidden: options.is_hidden.unwrap_or_else(|| watch::channel(false).1),
             host,

@@ -43,6 +43,7 @@ use crate::services::replacement::withdrawal::{self, Withdraw};
 use crate::services::revisions::custody::{self, CheckCustody, GetTemplate, StoreTemplate};
 use crate::services::revisions::logs::{self, ReadPastLogs};
 use crate::services::revisions::recorder::{self, RecordFailure, RecordService};
+use crate::services::sizes::{self, MeasureVolumes};
 use crate::services::successor::{Receive, Successor};
 use crate::services::urls::{self, FindTakenPort};
 use crate::services::workloads::{self, Spread};
@@ -50,7 +51,7 @@ use crate::services::{removals, revisions, spares};
 use crate::transport::peer::PeerRequest;
 use crate::transport::requests::{Keep, Refresh, ReleaseKeepers, Remove, Restore};
 use crate::transport::store::{self, Stored};
-use crate::transport::{IsCallOpen, Lock, Reply, Request, Response, TUNNEL_PATH, proxy};
+use crate::transport::{Cancel, IsCallOpen, Lock, Reply, Request, Response, TUNNEL_PATH, proxy};
 use crate::volumes::backup::{self, ExportVolume, ImportVolume};
 use crate::volumes::disk;
 
@@ -135,6 +136,7 @@ pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Respo
 
         PauseUndo(request) => api.commands.pause_undo(request).await,
         IsCallOpen(question) => site.is_call_open(question),
+        Cancel(request) => site.cancel_here(request),
         GetDesiredState(GetDesiredState { service }) => inventories.desired(&ServiceId::from_name(&service)),
         StoreEffects(StoreEffects { effects }) => site.complete(async move { own_inventories.store_for_peer(effects).await }).await?,
         RecordService(RecordService { service }) => site.complete(async move { recorder::record(&own_services, &ServiceId::from_name(&service)).await }).await?,
@@ -164,6 +166,7 @@ pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Respo
         DiscardRecipe(DiscardRecipe { container }) => store::remove(site, Stored::Recipe, &container).await?,
 
         MeasureDisk(MeasureDisk { volume }) => disk::measure(site, &volume).await?,
+        MeasureVolumes(MeasureVolumes { names }) => sizes::on_request(services, names).await,
         BeginTransfer(begin) => source::begin(services, begin),
         Reserve(Reserve { reservation }) => site.complete(target::reserve(own_inventories, reservation)).await?,
         Fetch(fetch) => target::fetch(inventories, fetch),

@@ -124,6 +124,12 @@ impl Error {
         self
     }
 
+    /// Whether a message blames a full disk. Engines report that only in their text.
+    pub fn blames_disk(message: &str) -> bool {
+        let message = message.to_lowercase();
+        message.contains("no space left") || message.contains("disk quota exceeded")
+    }
+
     pub fn is_not_found(&self) -> bool {
         self.fault == Fault::NotFound
     }
@@ -191,6 +197,7 @@ impl From<Error> for arpanet_core::Error {
             Fault::Conflict | Fault::NameInUse | Fault::Unsupported => ErrorKind::Conflict,
             Fault::Unavailable => ErrorKind::Unavailable,
             Fault::DiskFull => ErrorKind::Exhausted,
+            Fault::Internal if Error::blames_disk(&source.message) => ErrorKind::Exhausted,
             Fault::RolledBack => ErrorKind::RolledBack,
             Fault::NOT_READY => ErrorKind::NotReady,
             _ => ErrorKind::Internal,

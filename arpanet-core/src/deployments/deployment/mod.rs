@@ -21,6 +21,8 @@ mod requests;
 mod results;
 mod spec;
 mod untrusted;
+mod usage;
+mod withheld;
 
 use std::fmt;
 
@@ -29,12 +31,15 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 
 pub use self::operation::{Operation, Update};
-pub use self::requests::{ApplyRequest, CommandRequest, ExecRequest};
+pub use self::requests::{
+    ApplyRequest, CommandRequest, ExecRequest, RemovalRequest, UploadRequest,
+};
 pub use self::results::{
     Applied, ApplyEvent, ApplyStage, ChangeKind, Deployment, LogLine, Manager, PlannedChange,
-    Replica, ReplicaUsage, ServiceRemoval, VolumeStatus,
+    Replica, ServiceRemoval,
 };
 pub use self::spec::{FileSpec, ServiceSpec};
+pub use self::usage::{ImageStatus, ProjectUsage, ReplicaUsage, VolumeStatus};
 pub use crate::deployments::release::{
     ProjectRollback, Release, ReleasedService, RollbackAction, RollbackStep, ServiceChange,
 };
@@ -65,8 +70,10 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
 
     /// Creates, updates or scales a service. The operation ends when all replicas are ready. An unchanged spec changes nothing.
     ///
-    /// Calls for one service take turns, so this first waits for an earlier one. If the caller drops the operation or dies, the nodes
-    /// finish it or roll it back. A second call continues what remains, starts stopped replicas, and replaces lost ones without data.
+    /// Calls for one service take turns. One that must wait reports that as its first [event](ApplyStage::Waiting), and its operation then has
+    /// all errors. Only a call with an expected version waits before it returns.
+    ///
+    /// If the caller drops the operation or dies, the nodes finish it or roll it back. A second call continues what remains, starts stopped replicas, and replaces lost ones without data.
     ///
     /// # Errors
     /// The running version stays after all of these, except for `NotReady`. The call itself returns:
@@ -75,9 +82,10 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// - [`Incompatible`](crate::ErrorKind::Incompatible) if a node with Docker has version 0.1.3 or older
     ///
     /// The operation returns:
+    /// - [`Exhausted`](crate::ErrorKind::Exhausted) if the disks of the nodes that fit are full
     /// - [`NotFound`](crate::ErrorKind::NotFound) for a missing image or network, and the other errors of a [pull](crate::Runtime::pull)
     /// - [`Conflict`](crate::ErrorKind::Conflict) if no node fits, or the spec needs [`confirm_data`](ApplyRequest::confirm_data)
-    /// - [`RolledBack`](crate::ErrorKind::RolledBack) if a new replica does not become ready. The message has the reason and the log.
+    /// - [`RolledBack`](crate::ErrorKind::RolledBack) if a new replica does not become ready, or after a [`cancel`](Self::cancel). The message has the reason and the log.
     /// - [`NotReady`](crate::ErrorKind::NotReady) for the same, if the replica has already started on its data, or was not new
     /// - [`Unavailable`](crate::ErrorKind::Unavailable) if the data of the service is on an unreachable node, or a node fails meanwhile
     async fn apply_with(&self, request: &ApplyRequest) -> Result<Operation<ApplyEvent, Applied>>;
@@ -95,7 +103,19 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
         Err(not_implemented("scale"))
     }
 
-    /// Stops all replicas after their last request. The service keeps its spec, history and volumes, and stays stopped, also after a reboot.
+    /// Rolls back the running deploy of a service, and ends the deploys that wait for it. Returns when that is done. A second call does nothing.
+    ///
+    /// This also ends a `scale`, `start`, `restart` or `rollback`, but no `compose up`. A version that has started on data stays, as does
+    /// one whose predecessors are already being removed. The cancellation continues if the call is dropped.
+    ///
+    /// # Errors
+    /// [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist, and has no deploy.
+    async fn cancel(&self, name: &str) -> Result<Deployment> {
+        let _ = name;
+        Err(not_implemented("cancel"))
+    }
+
+    /// [Cancels](Self::cancel) a deploy, and stops all replicas after their last request. The service keeps its spec, history and volumes, and stays stopped, also after a reboot.
     ///
     /// The replicas of an unreachable node stop when it returns. The call continues if the caller drops the operation. A second call does nothing.
     ///
@@ -137,6 +157,14 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// Returns all services, sorted by name. Services of Compose are included.
     async fn list(&self) -> Result<Vec<Deployment>>;
 
+    /// Same as [`list`](Self::list), for the services of one project. An unknown project has none.
+    async fn list_project(&self, project: &str) -> Result<Vec<Deployment>> {
+        let prefix = format!("{}/", ServiceSpec::project_name(project)?);
+        let mut all = self.list().await?;
+        all.retain(|service| service.name.starts_with(&prefix));
+        Ok(all)
+    }
+
     /// Returns the output of all replicas. With `follow`, it includes later replicas, and ends when the service is removed.
     ///
     /// A running command counts as a replica. `tail` counts for each replica. The lines of one replica are in order. Dropping the stream ends it.
@@ -149,7 +177,7 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
         options: LogOptions,
     ) -> Result<BoxStream<'static, Result<LogLine>>>;
 
-    /// Measures the processor time and the memory of each running replica and command, sorted by name. That takes 1 to 2 s.
+    /// Measures the processor time, the memory and the disk space of each running replica and command, sorted by name. That takes at least 1 to 2 s.
     ///
     /// The containers of unreachable nodes are missing.
     ///
@@ -160,9 +188,16 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
         Err(not_implemented("usage"))
     }
 
+    /// Same as [`usage`](Self::usage), for all containers of a project, with its volumes and images. An unknown project uses nothing.
+    async fn project_usage(&self, project: &str) -> Result<ProjectUsage> {
+        let _ = project;
+        Err(not_implemented("project_usage"))
+    }
+
     /// Returns the spec of the current revision, with the desired number of replicas.
     ///
     /// Without `with_secrets`, the values of its variables, the contents of its files and its directives for Caddy are empty.
+    /// `apply` and `run` [refuse](ServiceSpec::without_secrets) that spec until it has these values again.
     ///
     /// # Errors
     /// - [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist, belongs to Compose, or was last applied with version 0.1.4
@@ -296,7 +331,34 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
         Err(not_implemented("upload_image"))
     }
 
-    /// Stops and removes the replicas and commands of a service. Its volumes stay unless `with_volumes` is set. A second call does nothing.
+    /// Same as [`upload_image`](Self::upload_image), with options.
+    async fn upload_image_with(
+        &self,
+        request: &UploadRequest,
+        archive: ImageArchive,
+    ) -> Result<String> {
+        match request.auto_remove {
+            true => Err(not_implemented("upload_image_with")),
+            false => self.upload_image(&request.name, archive).await,
+        }
+    }
+
+    /// Returns the named images of all reachable nodes, sorted by name.
+    async fn images(&self) -> Result<Vec<ImageStatus>> {
+        Err(not_implemented("images"))
+    }
+
+    /// Removes a name from the images of all nodes. An image without a further name or a container is deleted. A second call does nothing.
+    ///
+    /// # Errors
+    /// - [`Conflict`](crate::ErrorKind::Conflict) if a service runs the image under this name, or can roll back to it
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if a node is unreachable. The other nodes have removed the name then.
+    async fn remove_image(&self, name: &str) -> Result<()> {
+        let _ = name;
+        Err(not_implemented("remove_image"))
+    }
+
+    /// [Cancels](Self::cancel) a deploy, and removes the replicas and commands of a service. Its volumes stay unless `with_volumes` is set. A second call does nothing.
     ///
     /// The containers of an unreachable node are removed when it returns. The removal continues if the call is cancelled.
     /// If the project has no further service, its network and its [images](Self::upload_image) are removed, too.
@@ -305,7 +367,33 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// [`Conflict`](crate::ErrorKind::Conflict) if the service belongs to Compose, or is moving with its volumes.
     async fn remove(&self, name: &str, with_volumes: bool) -> Result<ServiceRemoval>;
 
-    /// Returns the named volumes of all nodes, sorted by name.
+    /// Same as [`remove`](Self::remove), with further options.
+    ///
+    /// # Errors
+    /// Also [`Incompatible`](crate::ErrorKind::Incompatible) for `unreachable_volumes`, if a node with Docker has version 0.1.5 or older.
+    async fn remove_with(&self, name: &str, request: RemovalRequest) -> Result<ServiceRemoval> {
+        match request.unreachable_volumes {
+            true => Err(not_implemented("remove_with")),
+            false => self.remove(name, request.volumes).await,
+        }
+    }
+
+    /// Removes all services of a project, with its network and its images. With `volumes`, also deletes all volumes of the project.
+    ///
+    /// Backups stay. The removal continues if the call is cancelled, and a second call does nothing.
+    ///
+    /// # Errors
+    /// Those of [`remove_with`](Self::remove_with). If one of the services belongs to Compose, nothing is removed.
+    async fn remove_project(
+        &self,
+        project: &str,
+        request: RemovalRequest,
+    ) -> Result<ServiceRemoval> {
+        let _ = (project, request);
+        Err(not_implemented("remove_project"))
+    }
+
+    /// Returns the named volumes of all nodes with their sizes, sorted by name. That takes up to 5 s.
     async fn volumes(&self) -> Result<Vec<VolumeStatus>>;
 
     /// Deletes a volume with its files. A second call does nothing.

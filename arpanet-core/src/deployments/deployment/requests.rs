@@ -38,6 +38,9 @@ pub struct ApplyRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[setters(into)]
     pub release: Option<String>,
+    /// Whether a stopped service stays stopped. It then gets the revision, and its next `start` creates and checks the new containers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_stopped: bool,
 }
 
 impl ApplyRequest {
@@ -50,6 +53,7 @@ impl ApplyRequest {
             dry_run: false,
             confirm_data: false,
             release: None,
+            keep_stopped: false,
             credentials: None,
         }
     }
@@ -121,6 +125,44 @@ impl ExecRequest {
         Self {
             command: command.into_iter().map(Into::into).collect(),
             ..Self::default()
+        }
+    }
+}
+
+/// The options of the removal of a service or a project. By default, all volumes stay.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RemovalRequest {
+    /// Whether its volumes are deleted, too.
+    pub volumes: bool,
+    /// Whether the volumes of an unreachable node are deleted when that node returns. This needs `volumes`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unreachable_volumes: bool,
+}
+
+/// The name and the options of an upload.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct UploadRequest {
+    /// The name that the image gets, such as `shop.apps.internal/web:1`.
+    #[setters(skip)]
+    pub name: String,
+    /// Whether the image is removed when its last revision has left the history. An image that no deploy has used goes after 24 hours.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub auto_remove: bool,
+}
+
+impl UploadRequest {
+    /// Creates a request for an image that stays until a call removes it, or its project ends.
+    #[must_use]
+    pub fn new(name: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            auto_remove: false,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use derive_more::{Constructor, Display};
 use serde::{Deserialize, Serialize};
 
-use crate::application::{Deploy, ServingState};
+use crate::application::{Cause, Deploy, Exit, ServingState};
 use crate::runtime::OutputStream;
 use crate::{NodeAddr, time_format};
 
@@ -67,8 +67,8 @@ pub enum Manager {
     Unknown,
 }
 
-/// A container of a [`Deployment`].
-#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
+/// A container of a [`Deployment`]. A comparison ignores `cause` and the fields after it.
+#[derive(Debug, Clone, derive_more::PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Replica {
@@ -82,6 +82,51 @@ pub struct Replica {
     pub state: ServingState,
     /// The cause of a failure, as the end of a sentence about the container: "has exited with code 1".
     pub reason: Option<String>,
+    /// The same for programs, if the state has several causes that need different remedies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[partial_eq(skip)]
+    pub cause: Option<Cause>,
+    /// When it has last started, by the clock of its host, in JSON as in RFC 3339. A node of version 0.1.5 reports no starts and exits.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        with = "time_format::rfc3339"
+    )]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    #[partial_eq(skip)]
+    pub started_at: Option<SystemTime>,
+    /// How often it has started again after an exit. A new container, as after a deploy or a move, begins with 0.
+    #[serde(default)]
+    #[partial_eq(skip)]
+    pub restarts: u32,
+    /// Its last end by itself, or by a kill. A stop does not count. This stays after a restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[partial_eq(skip)]
+    pub last_exit: Option<Exit>,
+}
+
+impl Replica {
+    /// Describes a container without a start or an exit.
+    #[must_use]
+    pub const fn new(
+        name: String,
+        node: NodeAddr,
+        image: String,
+        state: ServingState,
+        reason: Option<String>,
+    ) -> Self {
+        Self {
+            name,
+            node,
+            image,
+            state,
+            reason,
+            cause: None,
+            started_at: None,
+            restarts: 0,
+            last_exit: None,
+        }
+    }
 }
 
 /// The result of an `apply`.
@@ -146,7 +191,7 @@ pub enum ChangeKind {
 pub struct ApplyEvent {
     /// The step.
     pub stage: ApplyStage,
-    /// The name of the replica, or of the image for a pull.
+    /// The name of the replica. For a pull, it is that of the image, and for a wait that of the service or the project.
     pub subject: String,
     /// The node on which the step happens.
     pub node: NodeAddr,
@@ -209,9 +254,12 @@ pub enum ApplyStage {
     Removing,
     /// A new container has failed, and the rollback begins.
     Failed,
+    // Programs can cast a variant to a number, so released variants keep theirs.
+    /// The call waits for an earlier change of its service, which `cancel` can end.
+    Waiting = 8,
     /// A step of a later version.
     #[serde(other)]
-    Unknown,
+    Unknown = 7,
 }
 
 /// A line that a container has written. A comparison ignores the time.
@@ -259,22 +307,7 @@ impl PartialEq for LogLine {
     }
 }
 
-/// What a running replica or command uses.
-#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
-pub struct ReplicaUsage {
-    /// The container's name.
-    pub replica: String,
-    /// Its node.
-    pub node: NodeAddr,
-    /// Its processor time during about one second, in thousandths of one processor.
-    pub millicpus: u32,
-    /// Its memory in bytes, without the cached files that the kernel can drop. `docker stats` prints the same value.
-    pub memory_bytes: u64,
-}
-
-/// The result of the removal of a service.
+/// The result of the removal of a service or a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -285,19 +318,7 @@ pub struct ServiceRemoval {
     pub pending: Vec<String>,
     /// The named volumes of the service that remain: all by default, or else those that are in use or on an unreachable node.
     pub kept_volumes: Vec<String>,
-}
-
-/// A named volume of one node.
-#[derive(Debug, Clone, PartialEq, Eq, Constructor, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
-pub struct VolumeStatus {
-    /// Its name in the cluster, such as `shop_data`.
-    pub name: String,
-    /// The node that has its files.
-    pub node: NodeAddr,
-    /// The project that has created it.
-    pub project: Option<String>,
-    /// The containers of the cluster that mount it.
-    pub containers: Vec<String>,
+    /// The volumes that are deleted when their node returns.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending_volumes: Vec<String>,
 }

@@ -22,7 +22,7 @@ use crate::{Error, ErrorKind, ExactName, Result, label, time_format};
 /// assert!(database.validate().is_ok());
 /// # Ok::<(), arpanet_core::Error>(())
 /// ```
-#[derive(derive_more::Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Setters)]
+#[derive(derive_more::Debug, Clone, Eq, Serialize, Deserialize, Setters)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[setters(strip_option)]
 #[serde(deny_unknown_fields)]
@@ -101,6 +101,11 @@ pub struct ServiceSpec {
     /// When its volumes are backed up. The backups outlast the service, until a call deletes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSpec>,
+    /// The disk space that it may use on each node, in bytes, and at least 1 MiB: its volumes, and the own files of its containers.
+    ///
+    /// A node that measures more stops the whole service, and deletes nothing. `start` ends that stop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<u64>,
 }
 
 const fn one_replica() -> u32 {
@@ -167,6 +172,10 @@ impl ServiceSpec {
     pub const MAX_LABEL_BYTES: usize = 64 << 10;
     /// The domain of the names that belong to projects: those of [opened services](field@Self::open_to), and of [images](super::Deployments::upload_image).
     pub const PROJECT_DOMAIN: &str = "apps.internal";
+    /// A lower limit is probably meant in another unit.
+    const MIN_DISK_BYTES: u64 = 1 << 20;
+    /// No name in DNS is longer.
+    const MAX_PROJECT_BYTES: usize = 253;
     /// The part of a record that remains for the aliases or the tags of a container.
     const MAX_NAME_BYTES: usize = 14 << 10;
     /// Leaves room for the number of a replica in the name of its container.
@@ -192,6 +201,7 @@ impl ServiceSpec {
             url_port: None,
             caddy: None,
             backup: None,
+            disk_bytes: None,
         }
     }
 
@@ -237,6 +247,22 @@ impl ServiceSpec {
         parts.ok_or_else(|| invalid_name(name))
     }
 
+    /// Returns the name of a project in lower case, as Compose and `apply` write it.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`] unless it can be the first part of a service's name.
+    pub fn project_name(text: &str) -> Result<String> {
+        if text.len() <= Self::MAX_PROJECT_BYTES && Self::split_name(&format!("{text}/web")).is_ok()
+        {
+            return Ok(text.to_lowercase());
+        }
+        let message = format!("{:?} is not the name of a project", Error::sanitize(text));
+        Err(invalid(
+            message,
+            "use the part of a service's name before the slash, such as shop",
+        ))
+    }
+
     /// Checks all that does not depend on a cluster, except for labels and the syntax of URLs.
     ///
     /// # Errors
@@ -261,6 +287,17 @@ impl ServiceSpec {
             );
             return Err(invalid(message, "put large files into the image"));
         }
+        if let Some(limit) = self
+            .disk_bytes
+            .filter(|limit| *limit < Self::MIN_DISK_BYTES)
+        {
+            let message = format!("{name} cannot have a disk limit of {limit} bytes");
+            return Err(invalid(
+                message,
+                "set disk_bytes to at least 1048576, or omit it",
+            ));
+        }
+        self.validate_withheld()?;
         self.validate_container()?;
         self.validate_untrusted()?;
         self.validate_connections()?;

@@ -17,7 +17,8 @@ const CAPABILITIES: [&str; 7] = [
     "SETUID",
 ];
 /// The labels of arpanet2 that grant nothing, by the starts of their names. A label of a later version is refused until it is listed here.
-const HARMLESS_LABELS: [&str; 8] = [
+const HARMLESS_LABELS: [&str; 9] = [
+    ServiceSpec::WITHHELD_LABEL,
     label::CHECK,
     label::DISPOSABLE,
     label::FAILOVER,

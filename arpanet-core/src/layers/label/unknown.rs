@@ -6,8 +6,9 @@ use super::{CHECK, FOR_ENDPOINT, is_for_endpoint, is_parsed, parsed_labels, shor
 
 pub(super) const PREFIX: &str = "arpanet.";
 /// Labels that arpanet2 itself puts on containers, without [`PREFIX`].
-const INTERNAL: [&str; 12] = [
+const INTERNAL: [&str; 13] = [
     "addresses",
+    "disk-limit",
     "logical-time",
     "original-name",
     "placement.addresses",

@@ -1,15 +1,16 @@
 //! The service API.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use arpanet_client::{
-    ImageQuery, InteractiveCommand, LogQuery, OperationLine, RemovalQuery, ScaleRequest, SpecQuery,
-    UPGRADE_PROTOCOL,
+    CommandResult, ImageQuery, InteractiveCommand, LogQuery, LogStart, OperationLine, ProjectQuery,
+    ScaleRequest, SpecQuery, UPGRADE_PROTOCOL,
 };
 use arpanet_core::deployment::{
-    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, ExecRequest, LogLine, Operation,
-    PastVersion, ProjectRollback, Release, ReplicaUsage, Revision, RollbackRequest, ServiceRemoval,
-    ServiceSpec, Update, VolumeStatus,
+    Applied, ApplyRequest, CommandRequest, Deployment, ExecRequest, ImageStatus, LogLine,
+    PastVersion, ProjectRollback, ProjectUsage, Release, RemovalRequest, ReplicaUsage, Revision,
+    RollbackRequest, ServiceRemoval, ServiceSpec, UploadRequest, VolumeStatus,
 };
 use arpanet_core::{Deployments, Error, ErrorKind};
 use axum::Json;
@@ -21,13 +22,16 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::upgrade::OnUpgrade;
 use schemars::JsonSchema;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::containers::{log_options, relay_after};
 use crate::api::error::{ApiError, ApiResult};
+use crate::api::forms::{Form, stream_lines};
 use crate::api::openapi::{Description, Input};
 use crate::api::responses::{JsonLines, Upgrade};
+
+/// The limit of [`CommandResult::output`].
+const MAX_OUTPUT_LINES: usize = 1_000;
 
 /// A JSON request body that contains a spec. Users type these, so a rejection includes the error of the parser.
 pub(crate) struct WithSpec<T>(T);
@@ -139,7 +143,7 @@ fn invalid_request(mistake: &str, hint: &str) -> Error {
 }
 
 type Api = State<Arc<dyn Deployments>>;
-type Progress = Result<JsonLines<OperationLine<ApplyEvent, Applied>>, ApiError>;
+type Progress<F, T = Applied> = Result<<F as Form>::Response<T>, ApiError>;
 
 /// The project and the service.
 type ServicePath = Path<(String, String)>;
@@ -148,52 +152,56 @@ fn name(Path((project, service)): ServicePath) -> String {
     format!("{project}/{service}")
 }
 
-fn stream_lines<E, T>(operation: Operation<E, T>) -> JsonLines<OperationLine<E, T>>
-where
-    E: Serialize + Send + 'static,
-    T: Serialize + Send + 'static,
-{
-    JsonLines::new(stream::unfold(Some(operation), async |operation| {
-        let mut operation = operation?;
-        Some(match operation.next().await {
-            Some(event) => (Update::Event(event).into(), Some(operation)),
-            None => (Update::End(operation.finished().await).into(), None),
-        })
-    }))
+pub(crate) async fn apply<F: Form>(
+    api: Api,
+    WithSpec(request): WithSpec<ApplyRequest>,
+) -> Progress<F> {
+    F::respond(api.apply_with(&request).await?).await
 }
 
-pub(crate) async fn apply(api: Api, WithSpec(request): WithSpec<ApplyRequest>) -> Progress {
-    Ok(stream_lines(api.apply_with(&request).await?))
-}
-
-pub(crate) async fn scale(
+pub(crate) async fn scale<F: Form>(
     api: Api,
     path: ServicePath,
     Json(request): Json<ScaleRequest>,
-) -> Progress {
-    Ok(stream_lines(
-        api.scale(&name(path), request.replicas).await?,
-    ))
+) -> Progress<F> {
+    F::respond(api.scale(&name(path), request.replicas).await?).await
 }
 
-pub(crate) async fn stop(api: Api, path: ServicePath) -> Progress {
-    Ok(stream_lines(api.stop(&name(path)).await?))
+pub(crate) async fn stop<F: Form>(api: Api, path: ServicePath) -> Progress<F> {
+    F::respond(api.stop(&name(path)).await?).await
 }
 
-pub(crate) async fn start(api: Api, path: ServicePath) -> Progress {
-    Ok(stream_lines(api.start(&name(path)).await?))
+pub(crate) async fn start<F: Form>(api: Api, path: ServicePath) -> Progress<F> {
+    F::respond(api.start(&name(path)).await?).await
 }
 
-pub(crate) async fn restart(api: Api, path: ServicePath) -> Progress {
-    Ok(stream_lines(api.restart(&name(path)).await?))
+pub(crate) async fn restart<F: Form>(api: Api, path: ServicePath) -> Progress<F> {
+    F::respond(api.restart(&name(path)).await?).await
 }
 
 pub(crate) async fn usage(api: Api, path: ServicePath) -> ApiResult<Vec<ReplicaUsage>> {
     Ok(Json(api.usage(&name(path)).await?))
 }
 
-pub(crate) async fn list(api: Api) -> ApiResult<Vec<Deployment>> {
-    Ok(Json(api.list().await?))
+pub(crate) async fn project_usage(
+    api: Api,
+    Path(project): Path<String>,
+) -> ApiResult<ProjectUsage> {
+    Ok(Json(api.project_usage(&project).await?))
+}
+
+pub(crate) async fn cancel(api: Api, path: ServicePath) -> ApiResult<Deployment> {
+    Ok(Json(api.cancel(&name(path)).await?))
+}
+
+pub(crate) async fn list(
+    api: Api,
+    Query(query): Query<ProjectQuery>,
+) -> ApiResult<Vec<Deployment>> {
+    Ok(Json(match &query.project {
+        Some(project) => api.list_project(project).await?,
+        None => api.list().await?,
+    }))
 }
 
 pub(crate) async fn get(api: Api, path: ServicePath) -> ApiResult<Deployment> {
@@ -204,8 +212,9 @@ pub(crate) async fn logs(
     api: Api,
     path: ServicePath,
     Query(query): Query<LogQuery>,
+    Query(start): Query<LogStart>,
 ) -> Result<JsonLines<LogLine>, ApiError> {
-    let lines = api.logs(&name(path), log_options(&query)).await?;
+    let lines = api.logs(&name(path), log_options(&query, &start)).await?;
     Ok(JsonLines::until_error(lines))
 }
 
@@ -230,34 +239,42 @@ pub(crate) async fn history(api: Api, path: ServicePath) -> ApiResult<Vec<Revisi
     Ok(Json(api.history(&name(path)).await?))
 }
 
-pub(crate) async fn rollback(
+pub(crate) async fn rollback<F: Form>(
     api: Api,
     path: ServicePath,
     RollbackBody(request): RollbackBody,
-) -> Progress {
+) -> Progress<F> {
     let operation = api.rollback(&name(path), &request).await?;
-    Ok(stream_lines(operation))
+    F::respond(operation).await
 }
 
 pub(crate) async fn releases(api: Api, Path(project): Path<String>) -> ApiResult<Vec<Release>> {
     Ok(Json(api.releases(&project).await?))
 }
 
-pub(crate) async fn rollback_project(
+pub(crate) async fn rollback_project<F: Form>(
     api: Api,
     Path(project): Path<String>,
     RollbackBody(request): RollbackBody,
-) -> Result<JsonLines<OperationLine<ApplyEvent, ProjectRollback>>, ApiError> {
+) -> Progress<F, ProjectRollback> {
     let operation = api.rollback_project(&project, &request).await?;
-    Ok(stream_lines(operation))
+    F::respond(operation).await
 }
 
 pub(crate) async fn remove(
     api: Api,
     path: ServicePath,
-    Query(query): Query<RemovalQuery>,
+    Query(request): Query<RemovalRequest>,
 ) -> ApiResult<ServiceRemoval> {
-    Ok(Json(api.remove(&name(path), query.volumes).await?))
+    Ok(Json(api.remove_with(&name(path), request).await?))
+}
+
+pub(crate) async fn remove_project(
+    api: Api,
+    Path(project): Path<String>,
+    Query(request): Query<RemovalRequest>,
+) -> ApiResult<ServiceRemoval> {
+    Ok(Json(api.remove_project(&project, request).await?))
 }
 
 pub(crate) async fn run(
@@ -265,6 +282,22 @@ pub(crate) async fn run(
     WithSpec(request): WithSpec<CommandRequest>,
 ) -> Result<JsonLines<OperationLine<LogLine, i32>>, ApiError> {
     Ok(stream_lines(api.run(&request).await?))
+}
+
+pub(crate) async fn run_and_wait(
+    api: Api,
+    WithSpec(request): WithSpec<CommandRequest>,
+) -> ApiResult<CommandResult> {
+    let (mut command, mut lines) = (api.run(&request).await?, VecDeque::new());
+    while let Some(line) = command.next().await {
+        if lines.len() == MAX_OUTPUT_LINES {
+            lines.pop_front();
+        }
+        lines.push_back(line);
+    }
+    let mut result = CommandResult::default();
+    (result.exit_code, result.output) = (command.finished().await?, lines.into());
+    Ok(Json(result))
 }
 
 pub(crate) async fn run_interactive(
@@ -286,18 +319,47 @@ pub(crate) async fn exec(
 
 pub(crate) async fn upload_image(
     api: Api,
-    Query(query): Query<ImageQuery>,
+    Query(request): Query<UploadRequest>,
     body: Body,
 ) -> ApiResult<String> {
     let archive = body
         .into_data_stream()
         .map_err(std::io::Error::other)
         .boxed();
-    Ok(Json(api.upload_image(&query.name, archive).await?))
+    Ok(Json(api.upload_image_with(&request, archive).await?))
 }
 
-pub(crate) async fn list_volumes(api: Api) -> ApiResult<Vec<VolumeStatus>> {
-    Ok(Json(api.volumes().await?))
+/// Returns the items of the query's project, or all without one.
+fn of_project<T>(
+    query: &ProjectQuery,
+    mut items: Vec<T>,
+    project_of: fn(&T) -> &Option<String>,
+) -> ApiResult<Vec<T>> {
+    let project = query
+        .project
+        .as_deref()
+        .map(ServiceSpec::project_name)
+        .transpose()?;
+    items.retain(|item| project.is_none() || *project_of(item) == project);
+    Ok(Json(items))
+}
+
+pub(crate) async fn list_images(
+    api: Api,
+    Query(query): Query<ProjectQuery>,
+) -> ApiResult<Vec<ImageStatus>> {
+    of_project(&query, api.images().await?, |image| &image.project)
+}
+
+pub(crate) async fn remove_image(api: Api, Query(query): Query<ImageQuery>) -> ApiResult<()> {
+    Ok(Json(api.remove_image(&query.name).await?))
+}
+
+pub(crate) async fn list_volumes(
+    api: Api,
+    Query(query): Query<ProjectQuery>,
+) -> ApiResult<Vec<VolumeStatus>> {
+    of_project(&query, api.volumes().await?, |volume| &volume.project)
 }
 
 pub(crate) async fn remove_volume(api: Api, Path(name): Path<String>) -> ApiResult<()> {

@@ -2,12 +2,12 @@
 
 use arpanet_client::{ErrorReport, PullEvent};
 use arpanet_core::Runtime;
-use arpanet_core::runtime::{Pull, PullRequest};
+use arpanet_core::runtime::{Pull, PullRequest, PulledImage};
 use axum::Json;
 use futures_util::stream;
 
 use super::target::Target;
-use crate::api::error::ApiError;
+use crate::api::error::{ApiError, ApiResult};
 use crate::api::responses::JsonLines;
 
 pub(crate) async fn pull(
@@ -15,6 +15,13 @@ pub(crate) async fn pull(
     Json(request): Json<PullRequest>,
 ) -> Result<JsonLines<PullEvent>, ApiError> {
     Ok(stream_events(node.pull(&request).await?))
+}
+
+pub(crate) async fn pull_and_wait(
+    Target(node): Target,
+    Json(request): Json<PullRequest>,
+) -> ApiResult<PulledImage> {
+    Ok(Json(node.pull(&request).await?.finish().await?))
 }
 
 /// Dropping the body cancels the pull.

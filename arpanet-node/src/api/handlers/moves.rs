@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use arpanet_core::relocation::{MoveEvent, MoveRequest, VolumeImport};
+use arpanet_core::relocation::{MoveEvent, MoveGoal, MoveRequest, MoveState, VolumeImport};
 use arpanet_core::{Error, ErrorKind};
 use arpanet_endpoint::Endpoint;
 use axum::Json;
@@ -33,6 +33,48 @@ pub(crate) async fn run(
     Ok(JsonLines::new(stream::poll_fn(move |context| {
         events.poll_recv(context)
     })))
+}
+
+pub(crate) async fn run_and_wait(
+    State(node): State<NodeParts>,
+    Json(request): Json<MoveRequest>,
+) -> ApiResult<Vec<MoveEvent>> {
+    let (is_plan, is_by_name) = (
+        request.dry_run,
+        matches!(request.goal, MoveGoal::Containers { .. }),
+    );
+    let (mut events, mut results) = (
+        endpoint(&node).await?.move_containers(request).await?,
+        Vec::new(),
+    );
+    while let Some(event) = events.recv().await {
+        event.add_to(&mut results);
+    }
+    // As in the commands, a drain or a rebalance skips the containers that cannot move.
+    let has_failed = |own: &&MoveEvent| {
+        own.state == MoveState::Failed || (is_by_name && own.state == MoveState::Refused)
+    };
+    if let Some(failed) = results.iter().find(has_failed) {
+        let message = format!(
+            "{} was not moved: {}",
+            failed.name,
+            failed.detail.as_deref().unwrap_or_default()
+        );
+        let error = Error::new(ErrorKind::Conflict, message);
+        return Err(failed
+            .hint
+            .clone()
+            .into_iter()
+            .fold(error, Error::with_hint)
+            .into());
+    } else if !is_plan && results.iter().any(|own| own.state.is_under_way()) {
+        return Err(Error::new(
+            ErrorKind::Unavailable,
+            "the node has stopped before the end of the moves",
+        )
+        .into());
+    }
+    Ok(Json(results))
 }
 
 pub(crate) async fn export_volume(

@@ -21,6 +21,7 @@ pub(super) use self::signature::{BINARY, Description, Input, Output};
 
 /// The tag of operations that remain for programs of earlier releases.
 pub(super) const DEPRECATED: &str = "deprecated";
+pub(super) const PLAIN_SUMMARY: &str = "Same as without `/wait`, but responds only at the end, with the result or with the status of the error";
 const NODE_PREFIX: &str = "/v1/nodes/{node}";
 const NODE_SUFFIX: &str = "_on_node";
 
@@ -70,6 +71,29 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
             describe: H::describe,
         });
         self
+    }
+
+    /// Adds both [forms](super::forms) of a `POST` operation: the streaming one, and below it the plain one.
+    pub(super) fn add_long<H, T: 'static, A, P, U: 'static, B>(
+        self,
+        path: &str,
+        id: &str,
+        streaming: H,
+        plain: P,
+        summary: &'static str,
+    ) -> Self
+    where
+        H: Handler<T, S> + Signature<A>,
+        P: Handler<U, S> + Signature<B>,
+    {
+        let routes = self.add(Method::POST, path, id, streaming, summary);
+        routes.add(
+            Method::POST,
+            &format!("{path}/wait"),
+            &format!("{id}_and_wait"),
+            plain,
+            PLAIN_SUMMARY,
+        )
     }
 
     /// Adds an operation below `/v1` for this node, and below `/v1/nodes/{node}` for any node.

@@ -5,8 +5,9 @@ use std::time::SystemTime;
 
 use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, ExecRequest,
-    ImageArchive, LogLine, Operation, PastVersion, ProjectRollback, Release, ReplicaUsage,
-    Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update, VolumeStatus,
+    ImageArchive, ImageStatus, LogLine, Operation, PastVersion, ProjectRollback, ProjectUsage,
+    Release, RemovalRequest, ReplicaUsage, Revision, RollbackRequest, ServiceRemoval, ServiceSpec,
+    Update, UploadRequest, VolumeStatus,
 };
 use arpanet_core::runtime::{Exec, LogOptions};
 use arpanet_core::{Error, ErrorKind, Result};
@@ -19,16 +20,17 @@ use serde::de::DeserializeOwned;
 
 use super::{NodeClient, encode_segment, unreadable_response};
 use crate::{
-    InteractiveCommand, JsonLines, LogQuery, OperationLine, RemovalQuery, ScaleRequest, SpecQuery,
+    InteractiveCommand, JsonLines, LogQuery, LogStart, OperationLine, ScaleRequest, SpecQuery,
     UPGRADE_PROTOCOL, stdio_frames,
 };
 
 const PATH: &str = "/v1/deployments";
+const IMAGES_PATH: &str = "/v1/images";
 
 impl NodeClient {
     /// Returns the service API. Its calls fail as [`Incompatible`](ErrorKind::Incompatible) if the agent has version 0.1.3 or older.
     ///
-    /// Version 0.1.4 has only `apply`, `get`, `list`, `logs`, `run`, `remove` and the calls for volumes. Version 0.1.5 lacks the calls for projects.
+    /// Version 0.1.4 has only `apply`, `get`, `list`, `logs`, `run`, `remove` and the calls for volumes. Version 0.1.5 lacks `cancel`, the list and the removal of images, and the calls for projects.
     #[must_use]
     pub fn deployments(&self) -> Arc<dyn Deployments> {
         Arc::new(AgentDeployments(self.clone()))
@@ -48,16 +50,10 @@ fn path_of(name: &str) -> Result<String> {
 }
 
 fn path_of_project(project: &str) -> Result<String> {
-    // An empty name, or one of dots, would select another route.
-    if ServiceSpec::split_name(&format!("{project}/service")).is_err() {
-        let message = format!(
-            "{:?} is not the name of a project",
-            Error::sanitize(project)
-        );
-        let error = Error::new(ErrorKind::InvalidInput, message);
-        return Err(error.with_hint("use the first part of PROJECT/SERVICE, such as shop"));
-    }
-    Ok(format!("/v1/projects/{}", encode_segment(project)))
+    Ok(format!(
+        "/v1/projects/{}",
+        encode_segment(&ServiceSpec::project_name(project)?)
+    ))
 }
 
 impl AgentDeployments {
@@ -148,7 +144,10 @@ impl Deployments for AgentDeployments {
             follow: options.follow,
             since: age.map(|age| age.as_secs() + 1),
         };
-        let request = self.get_below(name, "logs")?;
+        // An agent of version 0.1.5 reads only the age.
+        let request = self
+            .get_below(name, "logs")?
+            .query(&LogStart::at(options.since));
         Ok(JsonLines::new(self.send(request.query(&query)).await?).boxed())
     }
 
@@ -197,10 +196,45 @@ impl Deployments for AgentDeployments {
     }
 
     async fn remove(&self, name: &str, with_volumes: bool) -> Result<ServiceRemoval> {
-        let request = self.0.request(Method::DELETE, &path_of(name)?);
-        self.json(request.query(&RemovalQuery {
-            volumes: with_volumes,
-        }))
+        self.remove_with(name, RemovalRequest::default().volumes(with_volumes))
+            .await
+    }
+
+    async fn remove_with(&self, name: &str, request: RemovalRequest) -> Result<ServiceRemoval> {
+        self.json(
+            self.0
+                .request(Method::DELETE, &path_of(name)?)
+                .query(&request),
+        )
+        .await
+    }
+
+    async fn remove_project(
+        &self,
+        project: &str,
+        request: RemovalRequest,
+    ) -> Result<ServiceRemoval> {
+        self.json(
+            self.0
+                .request(Method::DELETE, &path_of_project(project)?)
+                .query(&request),
+        )
+        .await
+    }
+
+    async fn cancel(&self, name: &str) -> Result<Deployment> {
+        self.json(
+            self.0
+                .request(Method::POST, &format!("{}/cancel", path_of(name)?)),
+        )
+        .await
+    }
+
+    async fn project_usage(&self, project: &str) -> Result<ProjectUsage> {
+        self.json(
+            self.0
+                .request(Method::GET, &format!("{}/usage", path_of_project(project)?)),
+        )
         .await
     }
 
@@ -249,11 +283,30 @@ impl Deployments for AgentDeployments {
     }
 
     async fn upload_image(&self, name: &str, archive: ImageArchive) -> Result<String> {
-        let request = self
-            .0
-            .request(Method::PUT, "/v1/images")
-            .query(&[("name", name)]);
+        self.upload_image_with(&UploadRequest::new(name), archive)
+            .await
+    }
+
+    async fn upload_image_with(
+        &self,
+        request: &UploadRequest,
+        archive: ImageArchive,
+    ) -> Result<String> {
+        let request = self.0.request(Method::PUT, IMAGES_PATH).query(request);
         self.json(request.body(Body::wrap_stream(archive))).await
+    }
+
+    async fn images(&self) -> Result<Vec<ImageStatus>> {
+        self.json(self.0.request(Method::GET, IMAGES_PATH)).await
+    }
+
+    async fn remove_image(&self, name: &str) -> Result<()> {
+        self.json(
+            self.0
+                .request(Method::DELETE, IMAGES_PATH)
+                .query(&[("name", name)]),
+        )
+        .await
     }
 
     async fn volumes(&self) -> Result<Vec<VolumeStatus>> {

@@ -1,12 +1,12 @@
 //! The problems of Docker engines, of the memory limits of their containers, and of their own projects.
 
-use arpanet_core::NodeAddr;
-use arpanet_core::application::EngineFault;
+use arpanet_core::application::{DiskUser, EngineFault};
 use arpanet_core::conventions::adoption_command;
 use arpanet_core::discovery::Health;
+use arpanet_core::{NodeAddr, format_bytes};
 
 use super::ProblemLevel::{Failure, Note, Warning};
-use super::{ClusterState, Problem, ProblemKind, Subject};
+use super::{ClusterState, Problem, ProblemKind, Subject, abbreviate};
 use crate::ListedInstance;
 
 const MIB: u64 = 1 << 20;
@@ -41,14 +41,23 @@ pub(super) fn of_faults(state: &ClusterState) -> Vec<Problem> {
         };
         let message = format!("node {} {fault}", state.describe(*node));
         let problem = Problem::new(ProblemKind::EngineFailing, Failure, message, hint);
-        Some(
-            problem
-                .detail(detail.to_owned())
-                .about([Subject::new("node", node)]),
-        )
+        let users = state
+            .applications
+            .disk_users
+            .get(node)
+            .map(|all| describe_users(all));
+        let detail = format!("{detail}{}", users.unwrap_or_default());
+        Some(problem.detail(detail).about([Subject::new("node", node)]))
     };
     let faults = state.applications.engine_faults.iter();
     faults.filter_map(describe).collect()
+}
+
+fn describe_users(users: &[DiskUser]) -> String {
+    let sizes = users
+        .iter()
+        .map(|user| format!("{} ({})", user.object, format_bytes(user.bytes)));
+    format!(" Its largest users are {}.", abbreviate(sizes, ", "))
 }
 
 /// A failover ignores free memory if no deputy has enough.

@@ -4,6 +4,7 @@ mod alerts;
 mod backups;
 mod containers;
 mod engines;
+mod exits;
 mod nodes;
 mod ports;
 mod projects;
@@ -116,6 +117,10 @@ pub enum ProblemKind {
     LocalBackup = 26,
     /// A receiver of alerts does not accept its messages.
     Alerts = 27,
+    /// A service is stopped, because it has exceeded its disk limit.
+    DiskLimit = 28,
+    /// A container has crashed or run out of memory in the last hour, and runs again.
+    Restarted = 29,
     /// A kind of a later version.
     #[serde(other)]
     Unknown = 20,
@@ -289,6 +294,7 @@ impl ClusterState {
             problems.extend(services::of_duplicates(self));
             problems.extend(services::of_stuck_removals(self));
             problems.extend(services::of_services(self));
+            problems.extend(exits::of_services(self));
             problems.extend(revisions::of_rollbacks(self));
             problems.extend(ports::of_ingress(self));
             problems.extend(ports::of_home_nodes(self));

@@ -239,6 +239,7 @@ fn of_application(
             Some(Cause::Interrupted) if is_interrupted(service) => "its `up` was interrupted, or was to create it only; run `docker compose up`".to_owned(),
             Some(Cause::NotSpread) => format!("correct the cause, and run `{deploy}` again; the label arpanet.node can exclude that node"),
             Some(Cause::Unhealthy) => format!("`arpanet2 ps --cluster` shows the result of its check, and `{docker} logs {name}` its log"),
+            _ if first.last_exit.is_some_and(|exit| exit.out_of_memory) => "raise its memory limit, or free memory on its host".to_owned(),
             _ => format!("`{docker} logs {name}` and `inspect` show the cause; correct it and start the container, or stop it"),
         });
     }

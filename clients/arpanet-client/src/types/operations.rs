@@ -1,6 +1,9 @@
 //! The forms of the service API that exist only in HTTP.
 
-use arpanet_core::deployment::{CommandRequest, Update};
+use std::time::SystemTime;
+
+use arpanet_core::deployment::{CommandRequest, LogLine, Update};
+use arpanet_core::time_format;
 use serde::{Deserialize, Serialize};
 
 use crate::ErrorReport;
@@ -51,7 +54,7 @@ impl<E, T> From<Update<E, T>> for OperationLine<E, T> {
     }
 }
 
-/// The options of the removal of a service.
+/// The option `volumes` of the removal of a service. [`RemovalRequest`](arpanet_core::deployment::RemovalRequest) has all options.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -96,12 +99,55 @@ pub struct InteractiveCommand {
     pub terminal: Option<(u16, u16)>,
 }
 
-/// The query of an upload.
+/// The query that selects an image.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ImageQuery {
-    /// The name that the image gets, such as `shop.apps.internal/web:1`.
+    /// The name of the image, such as `shop.apps.internal/web:1`.
     pub name: String,
+}
+
+/// The query that limits a list to one project.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ProjectQuery {
+    /// Only those of this project.
+    pub project: Option<String>,
+}
+
+/// The absolute start of a log, as an addition to a [`LogQuery`](crate::LogQuery).
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct LogStart {
+    /// Only the output from this time on, as in RFC 3339, such as `2027-01-04T12:00:00.123456789Z`. It replaces `since`.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        with = "time_format::rfc3339"
+    )]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub since_time: Option<SystemTime>,
+}
+
+impl LogStart {
+    /// Creates the query. Without a time, it selects all output.
+    #[must_use]
+    pub const fn at(since_time: Option<SystemTime>) -> Self {
+        Self { since_time }
+    }
+}
+
+/// The end of a command that has run once.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct CommandResult {
+    /// Its exit code. A command that has failed also gives the status 200.
+    pub exit_code: i32,
+    /// The last 1,000 lines of its output.
+    pub output: Vec<LogLine>,
 }

@@ -10,21 +10,22 @@ use serde_json::json;
 use super::rollout::{Rollout, Scope, send_event};
 use super::spec::ValidSpec;
 use super::successors::Neighbours;
+use super::turn::{self, Turn};
 use super::{
     Events, check_not_composed, check_releases, images, invalid, protection, provisions,
-    spawn_operation, state,
+    require_for, spawn_operation, state,
 };
 use crate::model::{
-    Caller, CallerKind, NUMBER_MARK, ReleaseKind, RevisionNotes, StoredRevision, data_of, policy,
-    revision_of,
+    Caller, CallerKind, Capability, NUMBER_MARK, ReleaseKind, RevisionNotes, StoredRevision,
+    data_of, policy, revision_of,
 };
 use crate::services::Services;
 use crate::services::replacement::listing;
 use crate::services::revisions::releases::NewRelease;
-use crate::transport::{ClusterLock, Lease, Site, store};
+use crate::transport::{Site, store};
 use crate::volumes::location;
 
-/// Returns when it is this call's turn, and the service has the expected version.
+/// Returns when it is this call's turn, or when it has to wait. A call with an expected version returns only after that check.
 pub(super) async fn begin(
     services: Arc<Services>,
     request: ApplyRequest,
@@ -36,6 +37,11 @@ pub(super) async fn begin(
         check_release_name(name)?;
     }
     check_releases(&site)?;
+    if valid.spec.disk_bytes.is_some() {
+        require_for(&site, Capability::INTENTS, "no service can have disk_bytes")?;
+    } else if request.keep_stopped {
+        require_for(&site, Capability::INTENTS, "keep_stopped does not work")?;
+    }
     provisions::check_ingress(&site, &valid).await?;
     if let Some(router) = &valid.spec.open_to
         && valid.spec.replicas > 0
@@ -43,10 +49,24 @@ pub(super) async fn begin(
         let network = provisions::router_network(&services, &router.to_lowercase()).await?;
         valid.router_network = Some(network);
     }
-    let turn = match request.dry_run {
-        true => None,
-        false => Some(site.lock(ClusterLock::Apply(service.clone())).await?),
-    };
+    let turn = Turn::take(Arc::clone(&site), service.clone());
+    if request.dry_run {
+        begin_in_turn(services, valid, request, None).await
+    } else if request.expected_version.is_some() {
+        begin_in_turn(services, valid, request, Some(turn.await?)).await
+    } else {
+        let begin = |turn| begin_in_turn(services, valid, request, Some(turn));
+        turn::after(&site, service.to_string(), turn, begin).await
+    }
+}
+
+async fn begin_in_turn(
+    services: Arc<Services>,
+    valid: ValidSpec,
+    request: ApplyRequest,
+    turn: Option<Turn>,
+) -> Result<Operation<ApplyEvent, Applied>> {
+    let (site, service) = (Arc::clone(&services.site), valid.service());
     let members = listing::list(&services.inventories, &service).await?;
     check_not_composed(&service, &members)?;
     if valid.spec.untrusted && members.is_empty() {
@@ -116,11 +136,11 @@ fn check_release_name(name: &str) -> Result<()> {
     Err(invalid(message, hint))
 }
 
-/// `turn` is the lock between the writers of the service. A dry run has none.
+/// A dry run has no `turn`.
 async fn run(
     services: Arc<Services>,
     valid: &ValidSpec,
-    turn: Option<Lease>,
+    turn: Option<Turn>,
     request: ApplyRequest,
     events: Events<ApplyEvent, Applied>,
 ) -> Result<Applied> {
@@ -128,7 +148,11 @@ async fn run(
     provisions::check_networks(&site, valid)?;
     let before_pull = || send_event(&events, ApplyStage::Pulling, valid.image(), local);
     let credentials = request.credentials.as_ref();
-    let image = images::provide(&services, valid, credentials, before_pull).await?;
+    let image = images::provide(&services, valid, credentials, before_pull);
+    let image = match &turn {
+        Some(turn) => turn.prepare(image).await?,
+        None => image.await?,
+    };
     if let Some(credentials) = credentials.filter(|_| turn.is_some()) {
         services
             .images
@@ -177,17 +201,29 @@ async fn run(
     };
     let mut warnings = warn_about_volumes(&site, valid);
     warnings.extend(warn_about_egress(&site, valid));
+    let stays_stopped = request.keep_stopped
+        && valid.spec.replicas > 0
+        && desired.current().is_some()
+        && desired.is_stopped();
     let mut applied = match &turn {
+        _ if stays_stopped => rollout.keep_stopped(turn.as_ref()).await?,
         Some(turn) => rollout.run(turn).await?,
         None => rollout.preview().await?,
     };
+    if valid.spec.replicas == 0 && desired.exists() {
+        warnings.push(warn_about_end(&rollout.services, valid));
+    }
     applied.warnings.splice(..0, warnings);
-    if turn.is_some() {
+    if let Some(turn) = &turn {
         NewRelease::of_service(&rollout.service, ReleaseKind::Deploy(request.release))
             .store(&rollout.services.inventories)
             .await?;
-        let unprotected = protection::wait(&rollout.services.inventories, valid).await;
-        applied.warnings.extend(unprotected);
+        if !stays_stopped {
+            let protection = protection::wait(&rollout.services.inventories, valid);
+            applied
+                .warnings
+                .extend(turn.cancellation.run(protection).await.unwrap_or_default());
+        }
     }
     Ok(applied)
 }
@@ -199,6 +235,21 @@ pub(super) async fn warn_after_rollout(services: &Services, valid: &ValidSpec) -
         protection::wait(&services.inventories, valid).await,
     ]
     .concat()
+}
+
+fn warn_about_end(services: &Services, valid: &ValidSpec) -> String {
+    let (service, states) = (
+        valid.service(),
+        services.inventories.project(&valid.project),
+    );
+    let images = match states
+        .values()
+        .any(|other| other.exists() && other.service() != service)
+    {
+        true => "",
+        false => ", and the uploaded images of its project stay for 24 hours",
+    };
+    format!("with 0 replicas, {service} and its history end{images}; stop keeps a service")
 }
 
 fn warn_about_egress(site: &Site, valid: &ValidSpec) -> Option<String> {

@@ -106,12 +106,11 @@ pub(super) async fn spec(
     };
     spec.registries = template.registries;
     spec.replicas = desired.numbers().count().try_into().unwrap_or_default();
-    if !with_secrets {
-        spec.container.env.0.values_mut().for_each(String::clear);
-        spec.files.iter_mut().for_each(|file| file.content.clear());
-        spec.caddy.iter_mut().for_each(String::clear);
-    }
-    Ok(spec)
+    Ok(if with_secrets {
+        spec
+    } else {
+        spec.without_secrets()
+    })
 }
 
 pub(super) async fn past_logs(

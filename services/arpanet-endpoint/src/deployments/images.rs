@@ -11,30 +11,19 @@
 //! In the last case, the registry must also pass the check of [`registries`].
 
 use std::path::Path;
-use std::time::Duration;
 
 use arpanet_core::deployment::ServiceSpec;
 use arpanet_core::runtime::{PullPolicy, PullRequest, RegistryCredentials};
 use arpanet_core::{Error, ErrorKind, Result};
 
 use super::spec::ValidSpec;
-use super::{invalid, registries, state};
-use crate::docker::labels;
+use super::{invalid, registries};
 use crate::error::Fault;
-use crate::images::local::untag;
-use crate::images::lookup::ClusterTags;
-use crate::images::tags::normalize;
+use crate::images::tags::{normalize, owner};
 use crate::images::{ClusterImage, holds, resolve};
 use crate::services::Services;
 use crate::services::revisions::images::TAG_PREFIX;
 use crate::transport::{Node, Site};
-
-/// Returns the project to which the name of an image belongs.
-fn owner(name: &str) -> Option<String> {
-    let registry = name.split_once('/')?.0.to_ascii_lowercase();
-    let project = registry.strip_suffix(ServiceSpec::PROJECT_DOMAIN)?;
-    Some(project.strip_suffix('.')?.to_owned())
-}
 
 /// Returns the image of a spec. This node pulls it if the policy says so, and calls `before_pull` first.
 pub(super) async fn provide(
@@ -160,34 +149,6 @@ async fn check_access(
         error.message
     );
     Err(refuse(valid, kind, &cause).with_hint(hint))
-}
-
-/// Removes the images of a project from all reachable nodes, unless it has a service.
-pub(super) async fn release(services: &Services, project: &str) {
-    if state::projects(&services.inventories).contains(project) {
-        return;
-    }
-    let nodes = services.site.nodes();
-    let Ok(tags) = ClusterTags::read(&services.images).await else {
-        return;
-    };
-    for engine in nodes.engines() {
-        for name in tags.names_on(engine.node) {
-            if owner(name).as_deref() == Some(project) {
-                let _ = untag(engine, name).await;
-            }
-        }
-    }
-}
-
-/// Removes the images of this node for whose project and age `has_ended` returns true.
-pub(super) async fn remove_local(services: &Services, has_ended: impl Fn(&str, Duration) -> bool) {
-    for (name, tag) in &services.images.tags.snapshot().tags {
-        let age = Duration::from_nanos(labels::now().saturating_sub(tag.recorded));
-        if owner(name).is_some_and(|project| has_ended(&project, age)) {
-            let _ = untag(&services.site.local, name).await;
-        }
-    }
 }
 
 /// Names the nodes that are down, if a registry or the cluster lacks an image that any node `could_have`.

@@ -210,10 +210,29 @@ impl Rollout {
             numbers,
         })
         .await?;
-        let (shared, service) = (Arc::clone(&self.services), self.service.clone());
-        services
-            .site
-            .spawn(async move { custody::notify(&shared.inventories, &service).await });
+        self.notify_keepers();
         Ok(())
+    }
+
+    /// Same as [`commit`](Self::commit), for a service that stays stopped.
+    pub(super) async fn commit_stopped(&self) -> Result<()> {
+        let (desired, count) = (self.desired(), self.scope.replicas().unwrap_or_default());
+        let added = (1..).filter(|number| desired.run_state(*number).is_none());
+        let numbers = &BTreeSet::from_iter(desired.numbers().chain(added).take(count));
+        if self.keeps_revision() && desired.numbers().count() == count {
+            return Ok(());
+        }
+        custody::store_template(&self.services.site, &self.service, &self.template).await?;
+        let revision = &self.deployed_on(self.image.holders());
+        self.store(Intent::DeployStopped { revision, numbers })
+            .await?;
+        self.notify_keepers();
+        Ok(())
+    }
+
+    fn notify_keepers(&self) {
+        let (shared, service) = (Arc::clone(&self.services), self.service.clone());
+        (self.services.site)
+            .spawn(async move { custody::notify(&shared.inventories, &service).await });
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::{command, images, provisions, state};
+use super::{command, provisions, state};
 use crate::docker::{Container, Json, labels};
 use crate::services::Services;
 use crate::services::reconciler::{Duty, Wake};
@@ -14,8 +14,6 @@ use crate::services::reconciler::{Duty, Wake};
 const INTERVAL: Duration = Duration::from_secs(60);
 /// The time after a command's end in which its caller reads the rest of its output, and removes it.
 const READING_TIME: Duration = Duration::from_secs(60 * 60);
-/// The time for which an uploaded image waits for the first deploy of its project.
-const UPLOAD_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Debug, Default)]
 pub(super) struct Leftovers;
@@ -32,9 +30,6 @@ impl Duty for Leftovers {
         if site.cluster.has_quorum() && inventories.are_current() {
             let projects = state::projects(inventories);
             services.images.release_credentials(&projects, INTERVAL);
-            let has_ended =
-                |project: &str, age| !projects.contains(project) && age > UPLOAD_LIFETIME;
-            images::remove_local(services, has_ended).await;
             let first = site.nodes().engines().map(|engine| engine.node).min();
             for project in provisions::projects_with_networks(site) {
                 if first == Some(site.local.node) && !projects.contains(&project) {

@@ -7,6 +7,7 @@
 mod apply;
 mod command;
 mod creator;
+mod disk_limits;
 mod hints;
 mod history;
 mod images;
@@ -28,33 +29,33 @@ mod spec;
 mod state;
 mod successors;
 mod target;
+mod turn;
+mod unused_images;
+mod uploads;
 mod usage;
 
 use std::sync::Arc;
 
 use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, ExecRequest,
-    ImageArchive, LogLine, Operation, PastVersion, ProjectRollback, Release, ReplicaUsage,
-    Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update, VolumeStatus,
+    ImageArchive, ImageStatus, LogLine, Operation, PastVersion, ProjectRollback, ProjectUsage,
+    Release, RemovalRequest, ReplicaUsage, Revision, RollbackRequest, ServiceRemoval, ServiceSpec,
+    Update, UploadRequest, VolumeStatus,
 };
-use arpanet_core::runtime::{Exec, LogOptions, Mount, validate_image_name};
+use arpanet_core::runtime::{Exec, LogOptions, Mount};
 use arpanet_core::{Error, ErrorKind, Result};
 use async_trait::async_trait;
-use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use tokio::sync::mpsc;
 
 use self::rollback::Target;
-use crate::images::tags::normalize;
 use crate::model::{AnyContainer, Capability, Member, ServiceId, StoredRevision};
 use crate::services::{Services, reconciler};
-use crate::transport::{Engine, Node, Site, Verb, response};
+use crate::transport::{Engine, Node, Site};
 use crate::volumes;
 
 /// The events that wait for a slow caller. That is more than an `apply` of the largest service has.
 const QUEUED_EVENTS: usize = 4_096;
-/// No name in DNS is longer.
-const MAX_PROJECT_BYTES: usize = 253;
 
 /// Implements [`Deployments`] with the endpoint of one node.
 #[derive(Debug)]
@@ -130,7 +131,7 @@ impl Deployments for ServiceApi {
     }
 
     async fn releases(&self, project: &str) -> Result<Vec<Release>> {
-        let (services, name) = (self.services()?, project_name(project)?);
+        let (services, name) = (self.services()?, ServiceSpec::project_name(project)?);
         explain(history::wait_for_command(&services, &name)).await?;
         let project = history::read_project(&services, &name).map_err(hints::for_programs)?;
         let headers = project.headers().into_iter();
@@ -142,7 +143,7 @@ impl Deployments for ServiceApi {
         project: &str,
         request: &RollbackRequest,
     ) -> Result<Operation<ApplyEvent, ProjectRollback>> {
-        let (services, name) = (self.services()?, project_name(project)?);
+        let (services, name) = (self.services()?, ServiceSpec::project_name(project)?);
         explain(project::begin(services, name, request.clone())).await
     }
 
@@ -156,8 +157,40 @@ impl Deployments for ServiceApi {
     }
 
     async fn remove(&self, name: &str, with_volumes: bool) -> Result<ServiceRemoval> {
-        let removal = removal::remove(self.services()?, self.identify(name)?, with_volumes);
-        explain(self.0.site.complete(removal)).await
+        self.remove_with(name, RemovalRequest::default().volumes(with_volumes))
+            .await
+    }
+
+    async fn remove_with(&self, name: &str, request: RemovalRequest) -> Result<ServiceRemoval> {
+        let (services, service) = self.resolve(name)?;
+        removal::check_request(&services.site, request)?;
+        explain(
+            self.0
+                .site
+                .complete(removal::remove(services, service, request)),
+        )
+        .await
+    }
+
+    async fn remove_project(
+        &self,
+        project: &str,
+        request: RemovalRequest,
+    ) -> Result<ServiceRemoval> {
+        let (services, name) = (self.services()?, ServiceSpec::project_name(project)?);
+        removal::check_request(&services.site, request)?;
+        explain(
+            self.0
+                .site
+                .complete(removal::remove_project(services, name, request)),
+        )
+        .await
+    }
+
+    async fn cancel(&self, name: &str) -> Result<Deployment> {
+        let (services, service) = self.resolve(name)?;
+        let cancel = async move { Ok(turn::cancel(services, service).await) };
+        explain(async { self.0.site.complete(cancel).await? }).await
     }
 
     async fn scale(&self, name: &str, replicas: u32) -> Result<Operation<ApplyEvent, Applied>> {
@@ -174,7 +207,7 @@ impl Deployments for ServiceApi {
 
     async fn stop(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
         let (services, service) = self.resolve(name)?;
-        explain(run_state::begin(services, service, Verb::Stop)).await
+        explain(run_state::begin_stop(services, service)).await
     }
 
     async fn start(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
@@ -185,14 +218,29 @@ impl Deployments for ServiceApi {
     async fn restart(&self, name: &str) -> Result<Operation<ApplyEvent, Applied>> {
         let (services, service) = self.resolve(name)?;
         let (nodes, inventories) = (services.site.nodes(), &services.inventories);
-        if inventories.replicas_of(&nodes, &service).is_empty() {
+        let (replicas, desired) = (
+            inventories.replicas_of(&nodes, &service),
+            inventories.desired(&service),
+        );
+        // An `apply` with `keep_stopped` leaves the containers of the earlier revision.
+        let has_earlier_revision =
+            desired.is_stopped() && replicas.iter().any(|known| desired.is_outdated(*known));
+        if replicas.is_empty() || has_earlier_revision {
             return self.start(name).await;
         }
-        explain(run_state::begin(services, service, Verb::Restart)).await
+        explain(run_state::begin_restart(services, service)).await
     }
 
     async fn usage(&self, name: &str) -> Result<Vec<ReplicaUsage>> {
         usage::measure(&*self.services()?, &self.identify(name)?).await
+    }
+
+    async fn project_usage(&self, project: &str) -> Result<ProjectUsage> {
+        explain(usage::measure_project(
+            &*self.services()?,
+            &ServiceSpec::project_name(project)?,
+        ))
+        .await
     }
 
     async fn run_interactive(
@@ -211,29 +259,28 @@ impl Deployments for ServiceApi {
     }
 
     async fn upload_image(&self, name: &str, archive: ImageArchive) -> Result<String> {
-        validate_image_name(name)?;
-        if name.contains('@') {
-            return Err(invalid(
-                "the name of an uploaded image cannot have a digest",
-                "use a tag, as in shop.apps.internal/web:1",
-            ));
-        }
-        let (catalog, name) = (&self.services()?.images, normalize(name));
-        let (sender, body) = response::streamed_body();
-        let feed = async move {
-            let mut archive = archive;
-            while let Some(part) = archive.next().await
-                && sender.send(part).await.is_ok()
-            {}
-            drop(sender);
-            std::future::pending().await
-        };
-        let load = explain(volumes::image_upload::load(catalog, &name, body));
-        tokio::select! { result = load => result, never = feed => never }
+        self.upload_image_with(&UploadRequest::new(name), archive)
+            .await
+    }
+
+    async fn upload_image_with(
+        &self,
+        request: &UploadRequest,
+        archive: ImageArchive,
+    ) -> Result<String> {
+        explain(uploads::load(&*self.services()?, request, archive)).await
+    }
+
+    async fn images(&self) -> Result<Vec<ImageStatus>> {
+        explain(uploads::list(&*self.services()?)).await
+    }
+
+    async fn remove_image(&self, name: &str) -> Result<()> {
+        explain(uploads::remove(&*self.services()?, name)).await
     }
 
     async fn volumes(&self) -> Result<Vec<VolumeStatus>> {
-        Ok(state::volumes(&self.services()?.inventories))
+        Ok(usage::volumes(&*self.services()?, None).await)
     }
 
     async fn remove_volume(&self, name: &str) -> Result<()> {
@@ -257,30 +304,30 @@ impl Deployments for ServiceApi {
     }
 }
 
-/// Compose and `apply` both write the name of a project in lower case.
-fn project_name(text: &str) -> Result<String> {
-    if text.len() <= MAX_PROJECT_BYTES && ServiceSpec::split_name(&format!("{text}/web")).is_ok() {
-        return Ok(text.to_lowercase());
-    }
-    let message = format!("{:?} is not the name of a project", Error::sanitize(text));
-    let hint = "use the part of a service's name before the slash, such as shop";
-    Err(invalid(message, hint))
-}
-
 /// Runs a call, and gives its error a hint for programs.
 async fn explain<T, E: Into<Error>>(call: impl Future<Output = Result<T, E>>) -> Result<T> {
     call.await
         .map_err(|error| hints::for_programs(error.into()))
 }
 
-/// Starts the repairs of services and the removal of leftovers, which run until the endpoint stops.
+/// Starts the repairs of services, their disk limits and the removal of leftovers, which run until the endpoint stops.
 pub(crate) fn start_duties(services: &Arc<Services>) {
     reconciler::run::<leftovers::Leftovers>(services);
+    reconciler::run::<unused_images::UnusedImages>(services);
+    reconciler::run::<disk_limits::DiskLimits>(services);
     reconciler::run::<repair::Repairs>(services);
 }
 
 /// Fails unless all nodes have the capability for revisions, or that for releases.
 fn require(site: &Site, capability: Capability) -> Result<()> {
+    match capability == Capability::DESIRED_STATE {
+        true => require_for(site, capability, "the cluster stores no revisions"),
+        false => require_for(site, capability, "the cluster stores no releases"),
+    }
+}
+
+/// Fails unless all nodes have a capability. `limitation` is the start of the error's message.
+fn require_for(site: &Site, capability: Capability, limitation: &str) -> Result<()> {
     let nodes = site.nodes();
     let is_earlier = |node: &&Node| {
         node.info()
@@ -289,13 +336,7 @@ fn require(site: &Site, capability: Capability) -> Result<()> {
     let Some(Node { name, .. }) = nodes.iter().find(is_earlier) else {
         return Ok(());
     };
-    let subject = if capability == Capability::DESIRED_STATE {
-        "revisions"
-    } else {
-        "releases"
-    };
-    let message =
-        format!("the cluster stores no {subject} while {name} has an earlier version of arpanet2");
+    let message = format!("{limitation} while {name} has an earlier version of arpanet2");
     let error = Error::new(ErrorKind::Incompatible, message);
     Err(error.with_hint(format!("run arpanet2 upgrade on {name}")))
 }

@@ -14,7 +14,7 @@ use arpanet_core::{Error, ErrorKind, Result};
 use super::creator::Creator;
 use super::rollback::{self, Target};
 use super::successors::Neighbours;
-use super::{Events, creator, history, removal, run_state, spawn_operation, target};
+use super::{Events, creator, history, removal, run_state, spawn_operation, target, turn};
 use crate::decisions::rollback::{Candidate, Step, plan};
 use crate::model::{
     AnyContainer, DesiredState, Intent, Project, ReleaseKind, ServiceId, ServiceVersion,
@@ -22,16 +22,30 @@ use crate::model::{
 use crate::services::Services;
 use crate::services::revisions::images;
 use crate::services::revisions::releases::NewRelease;
-use crate::transport::ClusterLock;
+use crate::transport::{ClusterLock, Lease};
 
-/// Returns when it is this call's turn, and the release is known.
+/// Returns when the release is known, or when the call has to wait for its turn.
 pub(super) async fn begin(
     services: Arc<Services>,
     name: String,
     request: RollbackRequest,
 ) -> Result<Operation<ApplyEvent, ProjectRollback>> {
     let site = Arc::clone(&services.site);
-    let turn = site.lock(ClusterLock::Rollback(name.clone())).await?;
+    let (shared, lock) = (Arc::clone(&site), ClusterLock::Rollback(name.clone()));
+    let wait = async move { Ok(shared.lock(lock).await?) };
+    turn::after(&site, name.clone(), wait, |turn| {
+        begin_in_turn(services, name, request, turn)
+    })
+    .await
+}
+
+async fn begin_in_turn(
+    services: Arc<Services>,
+    name: String,
+    request: RollbackRequest,
+    turn: Lease,
+) -> Result<Operation<ApplyEvent, ProjectRollback>> {
+    let site = Arc::clone(&services.site);
     if let Some(entry_node) = history::wait_for_command(&services, &name).await? {
         return Err(rollback::being_deployed(&name, &entry_node));
     }

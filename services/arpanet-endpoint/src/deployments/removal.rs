@@ -1,34 +1,147 @@
-//! Removes a service with its commands, and on request its volumes.
+//! Removes a service or a project with its commands, and on request its volumes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use arpanet_core::deployment::{ApplyEvent, ApplyStage, ServiceRemoval};
+use arpanet_core::deployment::{ApplyEvent, ApplyStage, Manager, RemovalRequest, ServiceRemoval};
 use futures_util::future::join_all;
 
 use super::rollout::send_event;
-use super::{Events, check_not_composed, images, provisions};
+use super::{
+    Events, check_not_composed, composed, invalid, provisions, require_for, state, turn, uploads,
+};
 use crate::decisions::ownership::is_foreign;
 use crate::docker::{Container, Labels, labels};
 use crate::error::{Fault, Optional, Result};
 use crate::inventory::Deferred;
 use crate::model::{
-    AnyContainer, ContainerSummary, DataKind, Intent, ReleaseKind, Removal, ServiceId, Transfer,
+    AnyContainer, Capability, ContainerSummary, DataKind, Intent, ReleaseKind, Removal, ServiceId,
+    Transfer,
 };
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::ending::End;
 use crate::services::replacement::{listing, members};
 use crate::services::revisions::releases::NewRelease;
 use crate::services::{Services, workloads};
-use crate::transport::{ClusterLock, Engine, Node, RemovalOptions, Selection};
+use crate::transport::{ClusterLock, Engine, Node, RemovalOptions, Selection, Site};
 use crate::volumes;
+
+pub(super) fn check_request(site: &Site, request: RemovalRequest) -> arpanet_core::Result<()> {
+    match (request.volumes, request.unreachable_volumes) {
+        (_, false) => Ok(()),
+        (true, true) => require_for(
+            site,
+            Capability::INTENTS,
+            "unreachable_volumes does not work",
+        ),
+        (false, true) => Err(invalid(
+            "unreachable_volumes deletes data, so it needs the option volumes",
+            "set both options, or neither",
+        )),
+    }
+}
+
+pub(super) async fn remove_project(
+    services: Arc<Services>,
+    project: String,
+    request: RemovalRequest,
+) -> Result<ServiceRemoval> {
+    let (inventories, nodes) = (&services.inventories, services.site.nodes());
+    let listed = state::list(inventories).into_iter();
+    let listed = listed.map(|own| (ServiceId::from_name(&own.name), own.manager));
+    let mut all = BTreeSet::new();
+    for (service, manager) in listed.filter(|(service, _)| service.project() == Some(&project)) {
+        if manager == Manager::Compose {
+            return Err(composed(&service));
+        }
+        all.insert(service);
+    }
+    // A service can also consist of a command, or of a first deploy that has no container yet.
+    let commands = nodes.containers().filter(|known| state::is_command(known));
+    all.extend(commands.filter_map(|known| ServiceId::declared(known.labels())));
+    let states = inventories.project(&project);
+    all.extend(
+        states
+            .values()
+            .filter(|own| own.exists())
+            .map(|own| own.service()),
+    );
+    let mut report = ServiceRemoval::default();
+    for service in all
+        .into_iter()
+        .filter(|service| service.project() == Some(&project))
+    {
+        let own = Box::pin(remove(Arc::clone(&services), service, request)).await?;
+        report.removed.extend(own.removed);
+        report.pending.extend(own.pending);
+        report.pending_volumes.extend(own.pending_volumes);
+    }
+    let remaining = state::volumes(inventories).into_iter();
+    let remaining = remaining.filter(|volume| volume.project.as_ref() == Some(&project));
+    remove_volumes(
+        &services,
+        remaining.map(|volume| volume.name).collect(),
+        request,
+        &mut report,
+    )
+    .await?;
+    provisions::release_network(&services, &project).await;
+    uploads::release(&services, &project).await;
+    Ok(report)
+}
+
+/// Deletes these volumes as far as the request permits, and adds the others to the report.
+async fn remove_volumes(
+    services: &Services,
+    names: BTreeSet<String>,
+    request: RemovalRequest,
+    report: &mut ServiceRemoval,
+) -> Result<()> {
+    let (inventories, mut deferred) = (&services.inventories, Deferred::default());
+    for name in names {
+        if request.volumes
+            && volumes::removal::remove(inventories, &name, false)
+                .await
+                .is_ok()
+        {
+            continue;
+        }
+        let (nodes, mut copies) = (services.site.nodes(), state::volumes(inventories));
+        copies.retain(|copy| copy.name == name);
+        // Of several copies, only the operator knows which one can go.
+        match &copies[..] {
+            [only]
+                if request.unreachable_volumes
+                    && only.containers.is_empty()
+                    && nodes.engine(only.node).is_none() =>
+            {
+                deferred.remove_volume(only.node, &name);
+                report.pending_volumes.push(name);
+            }
+            [] if inventories
+                .volume_removals()
+                .iter()
+                .any(|own| own.name == name) =>
+            {
+                report.pending_volumes.push(name)
+            }
+            _ => report.kept_volumes.push(name),
+        }
+    }
+    inventories.store_command(None, deferred).await
+}
 
 pub(super) async fn remove(
     services: Arc<Services>,
     service: ServiceId,
-    with_volumes: bool,
+    request: RemovalRequest,
 ) -> Result<ServiceRemoval> {
-    let (site, inventories) = (&services.site, &services.inventories);
+    let (site, inventories, with_volumes) =
+        (&services.site, &services.inventories, request.volumes);
+    let desired = inventories.desired(&service);
+    if desired.is_applied() || desired.current().is_none() {
+        site.cancel(&service, turn::CANCELLED).await;
+    }
     let _turn = site.lock(ClusterLock::Apply(service.clone())).await?;
     let mut copies = workloads::derived(inventories, &service.to_string());
     let has_derived =
@@ -108,18 +221,11 @@ pub(super) async fn remove(
             foreign.insert(volume.name.clone());
         }
     }
-    for name in volumes {
-        if !with_volumes
-            || foreign.contains(&name)
-            || volumes::removal::remove(inventories, &name, false)
-                .await
-                .is_err()
-        {
-            report.kept_volumes.push(name);
-        }
-    }
+    report.kept_volumes.extend(&volumes & &foreign);
+    remove_volumes(&services, &volumes - &foreign, request, &mut report).await?;
+    report.kept_volumes.sort();
     provisions::release_network(&services, project).await;
-    images::release(&services, project).await;
+    uploads::release(&services, project).await;
     let pending = copies.extract_if(.., |(node, _)| node.engine.is_none());
     report.pending.extend(pending.map(|(_, copy)| copy.name.0));
     report

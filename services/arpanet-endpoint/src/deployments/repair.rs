@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::rollout::{Rollout, Scope};
+use super::turn::Turn;
 use crate::docker::ContainerIdBuf;
 use crate::error::{Error, Result};
 use crate::inventory::desired::GetDesiredState;
@@ -197,7 +198,7 @@ async fn next_rollout<'a>(
 
 async fn repair(services: &Arc<Services>, service: &ServiceId) -> Result<()> {
     let (site, inventories) = (&services.site, &services.inventories);
-    let turn = site.lock(ClusterLock::Apply(service.clone())).await?;
+    let turn = Turn::take(Arc::clone(site), service.clone()).await?;
     let request = GetDesiredState::with(service.to_string());
     let copies = site.nodes().ask_each(request).await?.found;
     let (desired, nodes) = (inventories.desired(service), site.nodes());

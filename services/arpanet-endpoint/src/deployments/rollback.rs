@@ -11,6 +11,7 @@ use super::creator::Creator;
 use super::rollout::{Rollout, Scope, empty_result};
 use super::spec::ValidSpec;
 use super::successors::Neighbours;
+use super::turn::{self, Turn};
 use super::{Events, apply, creator, history, require, spawn_operation, state, target};
 use crate::files::FileBundle;
 use crate::model::{
@@ -20,7 +21,7 @@ use crate::model::{
 use crate::services::Services;
 use crate::services::revisions::releases::NewRelease;
 use crate::services::revisions::{custody, images, recorder};
-use crate::transport::{ClusterLock, Lease, peer_requests};
+use crate::transport::peer_requests;
 
 /// The kind, the message and the hint of an error.
 type Failure = (ErrorKind, String, Option<String>);
@@ -41,11 +42,11 @@ peer_requests! {
     POST "services/rollback" since DESIRED_STATE: RollBack(service: String; target: Target) -> Result<Applied, Failure>;
 }
 
-/// Returns when it is this call's turn, and the revision is known.
+/// Returns when the revision is known, or when the call has to wait for its turn.
 pub(crate) async fn begin(
     services: Arc<Services>,
     service: ServiceId,
-    mut target: Target,
+    target: Target,
 ) -> Result<Operation<ApplyEvent, Applied>> {
     let site = Arc::clone(&services.site);
     match &target {
@@ -59,7 +60,23 @@ pub(crate) async fn begin(
         // The release of an `up` that has just ended must precede that of the rollback.
         history::wait_for_command(&services, service.project().unwrap_or_default()).await?;
     }
-    let turn = site.lock(ClusterLock::Apply(service.clone())).await?;
+    let (name, turn) = (
+        service.to_string(),
+        Turn::take(Arc::clone(&site), service.clone()),
+    );
+    turn::after(&site, name, turn, |turn| {
+        begin_in_turn(services, service, target, turn)
+    })
+    .await
+}
+
+async fn begin_in_turn(
+    services: Arc<Services>,
+    service: ServiceId,
+    mut target: Target,
+    turn: Turn,
+) -> Result<Operation<ApplyEvent, Applied>> {
+    let site = Arc::clone(&services.site);
     recorder::catch_up(&services, &service).await;
     let Some(version) = resolve(&services, &service, &mut target).await? else {
         let mut applied = empty_result(&service);
@@ -173,7 +190,7 @@ async fn run(
     target: Target,
     version: ServiceVersion,
     last_copies: Option<FileBundle>,
-    turn: Lease,
+    turn: Turn,
     events: Events<ApplyEvent, Applied>,
 ) -> Result<Applied> {
     let ServiceVersion {
@@ -218,9 +235,10 @@ async fn run(
                 .transpose()?;
             let mut applied = rollout.run(&turn).await?;
             if let Some(valid) = &valid {
+                let warnings = apply::warn_after_rollout(&rollout.services, valid);
                 applied
                     .warnings
-                    .extend(apply::warn_after_rollout(&rollout.services, valid).await);
+                    .extend(turn.cancellation.run(warnings).await.unwrap_or_default());
             }
             applied
         }

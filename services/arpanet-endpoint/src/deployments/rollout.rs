@@ -13,10 +13,11 @@ use arpanet_core::deployment::{
 };
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result, label};
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::successors::Neighbours;
-use super::{Events, check_not_composed, images, provisions, run_state, state};
+use super::turn::{SILENT_TIME, Turn};
+use super::{Events, check_not_composed, provisions, run_state, state};
 use crate::decisions::creation::Plan;
 use crate::decisions::replicas::{Differences, Goal};
 use crate::decisions::steps::{Action, Situation};
@@ -77,8 +78,7 @@ pub(super) struct Rollout {
 }
 
 impl Rollout {
-    /// `turn` is the lock between the writers of the service.
-    pub(super) async fn run(&self, turn: &Lease) -> Result<Applied> {
+    pub(super) async fn run(&self, turn: &Turn) -> Result<Applied> {
         let mut applied = empty_result(&self.service);
         let before = self.desired();
         let result = Box::pin(self.change(turn, &mut applied)).await;
@@ -88,10 +88,6 @@ impl Rollout {
             None if self.is_applied() => {
                 let project = self.service.project().unwrap_or_default();
                 provisions::release_network(&self.services, project).await;
-                // After a failed first deploy, the next attempt needs the uploaded image.
-                if result.is_ok() && !applied.changes.is_empty() {
-                    images::release(&self.services, project).await;
-                }
             }
             None => {}
         }
@@ -120,6 +116,22 @@ impl Rollout {
         record_others(&mut applied, &differences);
         applied.deployment =
             state::get(&services.inventories, &self.service).unwrap_or(applied.deployment);
+        Ok(applied)
+    }
+
+    /// Gives a stopped service the revision, and changes no container. A dry run has no `turn`.
+    pub(super) async fn keep_stopped(&self, turn: Option<&Turn>) -> Result<Applied> {
+        let (mut applied, service) = (self.preview().await?, &self.service);
+        applied.changes.clear();
+        applied.warnings.push(format!(
+            "{service} stays stopped, and runs this spec after its next start"
+        ));
+        if let Some(turn) = turn {
+            turn.check()?;
+            self.commit_stopped().await?;
+            applied.deployment =
+                state::get(&self.services.inventories, service).unwrap_or(applied.deployment);
+        }
         Ok(applied)
     }
 
@@ -162,13 +174,14 @@ impl Rollout {
         self.report(stage, &member.replica, member.node);
     }
 
-    async fn change(&self, turn: &Lease, applied: &mut Applied) -> Result<()> {
+    async fn change(&self, turn: &Turn, applied: &mut Applied) -> Result<()> {
         let inventories = &self.services.inventories;
         let observer = |member: &Member, action| self.report_step(member, action);
-        let _group_turn = self.take_turn_in_group().await?;
-        let mut driver = Driver::lock(inventories, self.service.clone()).await?;
+        let (_group_turn, mut driver) = turn.prepare(self.lock()).await?;
         driver.observer = Some(&observer);
+        driver.cancellation = Arc::clone(&turn.cancellation);
         let members = self.settle(&mut driver).await?;
+        turn.check()?;
         recorder::catch_up(&self.services, &self.service).await;
         applied.warnings.extend(self.check_revision()?);
         let (differences, keeps_revision) = (self.compare(&members), self.keeps_revision());
@@ -217,16 +230,22 @@ impl Rollout {
         drop(driver);
         let unconfirmed = members.iter().filter(is_unconfirmed);
         let confirmations = Vec::from_iter(unconfirmed.map(|member| self.confirm(member)));
-        let mut confirmed = Result::from_iter(join_all(confirmations).await);
-        if confirmed.is_ok() {
+        let has_confirmations = !confirmations.is_empty();
+        let confirm_all = async {
+            Result::<()>::from_iter(join_all(confirmations).await)?;
             let on_data = created.iter().filter(|new| new.plan.order().is_on_data());
             let keys = Vec::from_iter(on_data.map(|new| &*new.plan.placed.key));
-            confirmed = monitor::watch(&self.services.site, &keys)
+            monitor::watch(&self.services.site, &keys)
                 .await
                 .map_err(|crash| {
                     Error::new(ErrorKind::NotReady, crash.description).with_hint(monitor::DATA_HINT)
-                });
-        }
+                })
+        };
+        // A deploy that is complete must not fail for a late cancellation.
+        let confirmed = match has_confirmations {
+            true => turn.confirm(confirm_all).await,
+            false => confirm_all.await,
+        };
         self.acknowledge(&confirmed).await;
         confirmed?;
         let completed = Box::pin(workloads::complete_service(inventories, &self.service)).await;
@@ -281,6 +300,26 @@ impl Rollout {
             self.dismiss(&differences.surplus).await?;
         }
         Ok(members)
+    }
+
+    /// Waits for the other members of its group, and for a move or a failover of its own. Reports a long wait.
+    async fn lock(&self) -> Result<(Option<Lease>, Driver<'_>)> {
+        let mut locks = Box::pin(async {
+            let group_turn = self.take_turn_in_group().await?;
+            Ok((
+                group_turn,
+                Driver::lock(&self.services.inventories, self.service.clone()).await?,
+            ))
+        });
+        if let Ok(locks) = timeout(SILENT_TIME, &mut locks).await {
+            return locks;
+        }
+        self.report(
+            ApplyStage::Waiting,
+            &self.service.to_string(),
+            self.services.site.local.node,
+        );
+        locks.await
     }
 
     /// Waits until the other members of its group are ready, if the rollout replaces a container.

@@ -7,9 +7,11 @@ use arpanet_core::deployment::{
     Applied, ApplyEvent, ApplyStage, ChangeKind, Operation, PlannedChange,
 };
 use futures_util::future::join_all;
+use tokio::sync::mpsc;
 
 use super::rollout::{empty_result, require_ready, send_event};
-use super::{Events, history, spawn_operation, state};
+use super::turn::{self, Turn};
+use super::{Events, composed, history, spawn_operation, state};
 use crate::inventory::Deferred;
 use crate::model::{Intent, Member, Place, RunState, ServiceId};
 use crate::services::Services;
@@ -17,45 +19,78 @@ use crate::services::relocation::failover;
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::rolling_restart::is_working;
 use crate::services::start::Inspected;
-use crate::transport::{ClusterLock, Engine, Parameters, Verb};
+use crate::transport::{Engine, Lease, Parameters, Verb};
 
-/// Returns when it is this call's turn. `verb` is a stop or a restart.
-pub(super) async fn begin(
+/// Cancels the deploys of a service, and stops it. Returns when it is this call's turn, or when it has to wait.
+pub(super) async fn begin_stop(
     services: Arc<Services>,
     service: ServiceId,
-    verb: Verb,
+) -> Result<Operation<ApplyEvent, Applied>> {
+    let (site, desired) = (
+        Arc::clone(&services.site),
+        services.inventories.desired(&service),
+    );
+    if desired.current().is_some() && !desired.is_applied() {
+        return Err(composed(&service).into());
+    }
+    let (name, wait) = (
+        service.to_string(),
+        turn::preempt(Arc::clone(&site), service.clone()),
+    );
+    let begin = async move |(lease, had_deploy): (Lease, bool)| {
+        // The cancellation of a first deploy leaves no service.
+        if had_deploy && !services.inventories.desired(&service).exists() {
+            return Ok(Operation::ended(Ok(empty_result(&service))));
+        }
+        history::read_applied(&services, &service).await?;
+        Ok(spawn_operation(
+            &Arc::clone(&services.site),
+            |events| async move {
+                let (_lease, call) = (lease, Call::new(&services, &service, events));
+                turn::roll_back_abandoned(&services, &service).await?;
+                Ok(call.with_state(call.stop_all(RunState::Stopped(0)).await?))
+            },
+        ))
+    };
+    turn::after(&site, name, wait, begin).await
+}
+
+/// Restarts the replicas of a service. Returns when it is this call's turn, or when it has to wait.
+pub(super) async fn begin_restart(
+    services: Arc<Services>,
+    service: ServiceId,
 ) -> Result<Operation<ApplyEvent, Applied>> {
     let site = Arc::clone(&services.site);
-    let turn = site.lock(ClusterLock::Apply(service.clone())).await?;
-    history::read_applied(&services, &service).await?;
-    Ok(spawn_operation(&site, |events| async move {
-        let _turn = turn;
-        let call = Call {
-            services: &services,
-            service: &service,
-            events,
-        };
-        let mut applied = match verb {
-            Verb::Stop => call.stop_all().await?,
-            _ => call.restart_all().await?,
-        };
-        applied.deployment =
-            state::get(&services.inventories, &service).unwrap_or(applied.deployment);
-        Ok(applied)
-    }))
+    let (name, wait) = (
+        service.to_string(),
+        Turn::take(Arc::clone(&site), service.clone()),
+    );
+    let begin = async move |turn: Turn| {
+        history::read_applied(&services, &service).await?;
+        Ok(spawn_operation(
+            &Arc::clone(&services.site),
+            |events| async move {
+                let call = Call::new(&services, &service, events);
+                Ok(call.with_state(call.restart_all(&turn).await?))
+            },
+        ))
+    };
+    turn::after(&site, name, wait, begin).await
 }
 
 /// Stops a service, also one of Compose, as a step of another call.
 pub(super) async fn stop(services: &Services, service: &ServiceId) -> Result<()> {
-    let (events, _) = tokio::sync::mpsc::channel(1);
-    let call = Call {
-        services,
-        service,
-        events,
-    };
-    call.stop_all().await.map(drop)
+    let call = Call::new(services, service, mpsc::channel(1).0);
+    call.stop_all(RunState::Stopped(0)).await.map(drop)
 }
 
+/// Stops a service that has exceeded its disk limit. The caller has its lock.
+pub(super) async fn stop_above_disk_limit(services: &Services, service: &ServiceId) -> Result<()> {
+    let call = Call::new(services, service, mpsc::channel(1).0);
+    call.stop_all(RunState::ABOVE_DISK_LIMIT).await.map(drop)
+}
+
+#[derive(derive_more::Constructor)]
 struct Call<'a> {
     services: &'a Services,
     service: &'a ServiceId,
@@ -71,6 +106,12 @@ impl Call<'_> {
         send_event(&self.events, stage, &member.replica, member.node);
     }
 
+    fn with_state(&self, mut applied: Applied) -> Applied {
+        let current = state::get(&self.services.inventories, self.service);
+        applied.deployment = current.unwrap_or(applied.deployment);
+        applied
+    }
+
     /// Ends the deploy that an earlier call has left, and returns the replicas in the order of their numbers.
     async fn settle(&self) -> Result<Vec<Member>> {
         let mut driver = Driver::lock(&self.services.inventories, self.service.clone()).await?;
@@ -80,7 +121,7 @@ impl Call<'_> {
         Ok(replicas)
     }
 
-    async fn stop_all(&self) -> Result<Applied> {
+    async fn stop_all(&self, state: RunState) -> Result<Applied> {
         let (replicas, mut applied) = (self.settle().await?, empty_result(self.service));
         let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
         let (mut deferred, mut live, mut lost) = (Deferred::default(), Vec::new(), Vec::new());
@@ -102,7 +143,7 @@ impl Call<'_> {
             }
         }
         // This comes first, so that no node repairs what the further steps stop.
-        let intent = Intent::SetAll(RunState::Stopped(0));
+        let intent = Intent::SetAll(state);
         inventories
             .store_command(Some((self.service, intent)), deferred)
             .await?;
@@ -123,7 +164,7 @@ impl Call<'_> {
         Ok(engine.announce(&[&member.id]).await?)
     }
 
-    async fn restart_all(&self) -> Result<Applied> {
+    async fn restart_all(&self, turn: &Turn) -> Result<Applied> {
         let (mut replicas, mut applied) = (self.settle().await?, empty_result(self.service));
         let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
         // A broken replica is first, so that a repeated call does not break a further one.
@@ -146,7 +187,8 @@ impl Call<'_> {
                 .with_run_state(&container, RunState::Running, Box::pin(restart))
                 .await?;
             let hint = "the further replicas were not restarted; correct the cause, or apply another version";
-            require_ready(inventories, engine, member, hint).await?;
+            turn.confirm(require_ready(inventories, engine, member, hint))
+                .await?;
             self.report(ApplyStage::Serving, member);
             let kind = if container.is_running() {
                 ChangeKind::Restart

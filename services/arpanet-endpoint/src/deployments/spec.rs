@@ -21,7 +21,8 @@ use crate::services::revisions::Template;
 use crate::transport::Parameters;
 
 /// The labels that only arpanet2 and Compose write, by the starts of their names.
-const RESERVED_LABELS: [&str; 5] = [
+const RESERVED_LABELS: [&str; 6] = [
+    labels::DISK_LIMIT,
     labels::TIMEOUT,
     labels::COMPOSE_PREFIX,
     label::PLACEMENT,
@@ -46,8 +47,9 @@ pub(super) struct ValidSpec {
 impl ValidSpec {
     /// # Errors
     /// [`ErrorKind::InvalidInput`] for the first invalid setting or label.
-    pub(super) fn new(spec: ServiceSpec) -> Result<Self> {
+    pub(super) fn new(mut spec: ServiceSpec) -> Result<Self> {
         spec.validate()?;
+        spec.container.labels.remove(ServiceSpec::WITHHELD_LABEL);
         let lower = spec.name.to_lowercase();
         let (project, name) = ServiceSpec::split_name(&lower)?;
         let archive = pack(&spec.files).map_err(|error| {
@@ -356,6 +358,7 @@ impl ValidSpec {
             set(label::BACKUP_DUMP, backup.dump);
             set(label::BACKUP_LOAD, backup.load);
         }
+        set(labels::DISK_LIMIT, list(spec.disk_bytes));
         set(label::NODE, spec.nodes.clone());
         set(label::FAILOVER, list(spec.failover));
         let order = spec.stop_first.then_some(policy::STOP_FIRST);

@@ -22,6 +22,14 @@ pub(super) fn version(members: &[Member], desired: Option<&DesiredState>) -> Str
     // A service of `apply` also exists without containers, as after a prune.
     if let Some(desired) = desired.filter(|own| own.is_applied() && replicas.is_empty()) {
         replicas.extend(desired.current().map(|current| current.id.clone()));
+    } else if let Some(desired) = desired.filter(|own| own.is_applied() && own.is_stopped())
+        && let Some(current) = desired.current()
+    {
+        // An `apply` with `keep_stopped` changes no container.
+        let count = desired.numbers().count();
+        if members.len() != count || members.iter().any(|own| own.revision != current.id) {
+            replicas.insert(format!("{} {count}", current.id));
+        }
     }
     match replicas.is_empty() {
         true => Deployment::ABSENT.to_owned(),
@@ -69,7 +77,8 @@ fn commands(inventories: &Inventories) -> BTreeMap<String, Vec<Replica>> {
                 false => ServingState::Running,
             };
             let (name, image) = (known.name.to_string(), known.image.clone());
-            let command = Replica::new(name, node.address, image, state, None);
+            let mut command = Replica::new(name, node.address, image, state, None);
+            command.started_at = known.runs().started_at();
             all.entry(service.to_string()).or_default().push(command);
         }
     }
@@ -117,9 +126,10 @@ pub(super) fn list(inventories: &Inventories) -> Vec<Deployment> {
         for own in service.containers {
             let image = images.get(&(own.node, own.name.as_str())).copied();
             let image = image.unwrap_or(current_image).to_owned();
-            replicas.push(Replica::new(
-                own.name, own.node, image, own.state, own.reason,
-            ));
+            let mut replica = Replica::new(own.name, own.node, image, own.state, own.reason);
+            (replica.cause, replica.started_at) = (own.cause, own.started_at);
+            (replica.restarts, replica.last_exit) = (own.restarts, own.last_exit);
+            replicas.push(replica);
         }
         replicas.sort_by(|left, right| left.name.cmp(&right.name));
         deployment
@@ -135,7 +145,7 @@ pub(super) fn volumes(inventories: &Inventories) -> Vec<VolumeStatus> {
     let nodes = inventories.site.nodes();
     let transfers = inventories.transfers();
     let mut all = Vec::new();
-    let removals = inventories.removals();
+    let (removals, removed) = (inventories.removals(), inventories.volume_removals());
     for node in nodes.iter() {
         for volume in node.volumes() {
             let name = &volume.name;
@@ -146,7 +156,9 @@ pub(super) fn volumes(inventories: &Inventories) -> Vec<VolumeStatus> {
             let users = users.map(|known| known.name.to_string()).collect();
             let project = Labels(&volume.labels).get(labels::PROJECT).to_owned();
             let project = Some(project).filter(|name| !name.is_empty());
-            if !transfers.hides_volume(node.address, name) {
+            let is_removed =
+                (removed.iter()).any(|own| own.node == node.address && own.name == *name);
+            if !is_removed && !transfers.hides_volume(node.address, name) {
                 all.push(VolumeStatus::new(
                     name.clone(),
                     node.address,

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::provisions;
 use super::rollout::Rollout;
+use super::turn::Turn;
 use crate::decisions::ownership;
 use crate::decisions::replicas::Differences;
 use crate::decisions::request::ContainerRequest;
@@ -23,7 +24,7 @@ use crate::services::ports;
 use crate::services::replacement::members;
 use crate::services::replacement::sidecars::{ListSidecars, RenewSidecar};
 use crate::services::successor::Changes;
-use crate::transport::{Lease, Nodes};
+use crate::transport::Nodes;
 
 /// The number of containers that are created at a time.
 const CONCURRENT_CREATIONS: usize = 8;
@@ -175,7 +176,7 @@ impl Rollout {
     pub(super) async fn create_all(
         &self,
         replicas: Vec<NewReplica>,
-        turn: &Lease,
+        turn: &Turn,
     ) -> Result<Vec<Created>> {
         let site = &self.services.site;
         let _network = match replicas.is_empty() {
@@ -197,7 +198,7 @@ impl Rollout {
                 .map_err(Error::from);
         }
         // Another writer can have had its turn meanwhile.
-        let Err(error) = outcome.and_then(|()| Ok(turn.check()?)) else {
+        let Err(error) = outcome.and_then(|()| turn.check()) else {
             return Ok(created);
         };
         // The node of each also removes it when this call has ended, and so it does with new sidecars.

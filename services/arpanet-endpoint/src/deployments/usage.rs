@@ -1,36 +1,108 @@
-//! Measures what the containers of a service use.
+//! Measures what the containers, volumes and images of services use.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::Result;
-use arpanet_core::deployment::ReplicaUsage;
-use futures_util::future::join_all;
+use arpanet_core::deployment::{ProjectUsage, ReplicaUsage, VolumeStatus};
+use futures_util::future::{OptionFuture, join_all};
 use serde_json::Value;
 
-use super::{exists, missing, state};
-use crate::model::{ContainerSummary, ServiceId};
+use super::{exists, missing, state, uploads};
+use crate::docker::labels;
+use crate::model::{AnyContainer, ContainerSummary, ServiceId};
 use crate::services::Services;
+use crate::services::sizes::MeasureVolumes;
 use crate::transport::Engine;
 
 pub(super) async fn measure(services: &Services, service: &ServiceId) -> Result<Vec<ReplicaUsage>> {
-    let (nodes, mut measurements) = (services.site.nodes(), Vec::new());
-    for (node, known) in nodes.containers_with_nodes() {
-        if known.is_running && state::belongs_to(known, service) {
-            measurements.extend(node.engine.iter().map(|engine| measure_one(engine, known)));
-        }
+    let all = measure_all(services, |known| {
+        known.is_running && state::belongs_to(known, service)
+    })
+    .await;
+    match all.is_empty() && !exists(services, service) {
+        true => Err(missing(service)),
+        false => Ok(all),
     }
-    if measurements.is_empty() && !exists(services, service) {
-        return Err(missing(service));
+}
+
+pub(super) async fn measure_project(services: &Services, project: &str) -> Result<ProjectUsage> {
+    let containers = measure_all(services, |known| {
+        known.labels().get(labels::PROJECT) == project
+    });
+    let (mut usage, images) = (ProjectUsage::default(), uploads::list(services).await?);
+    (usage.replicas, usage.volumes) = tokio::join!(containers, volumes(services, Some(project)));
+    usage.images.extend(
+        images
+            .into_iter()
+            .filter(|image| image.project.as_deref() == Some(project)),
+    );
+    Ok(usage)
+}
+
+/// Returns the named volumes with their sizes: all, or those of one project.
+pub(super) async fn volumes(services: &Services, project: Option<&str>) -> Vec<VolumeStatus> {
+    let (mut all, nodes) = (state::volumes(&services.inventories), services.site.nodes());
+    all.retain(|volume| project.is_none() || volume.project.as_deref() == project);
+    let on_node = async |engine: &Engine| {
+        let own = all.iter().filter(|volume| volume.node == engine.node);
+        (
+            engine.node,
+            volume_sizes(engine, own.map(|volume| volume.name.clone()).collect()).await,
+        )
+    };
+    let sizes = BTreeMap::from_iter(join_all(Vec::from_iter(nodes.engines().map(on_node))).await);
+    for volume in &mut all {
+        volume.bytes = sizes
+            .get(&volume.node)
+            .and_then(|own| own.get(&volume.name))
+            .copied();
+    }
+    all
+}
+
+/// Returns no sizes if the node does not respond, or has an earlier version.
+async fn volume_sizes(engine: &Engine, names: BTreeSet<String>) -> BTreeMap<String, u64> {
+    let request = (!names.is_empty()).then(|| engine.ask(MeasureVolumes::with(&names)));
+    OptionFuture::from(request)
+        .await
+        .and_then(Result::ok)
+        .unwrap_or_default()
+}
+
+async fn measure_all(
+    services: &Services,
+    is_selected: impl Fn(&ContainerSummary) -> bool,
+) -> Vec<ReplicaUsage> {
+    let (nodes, mut measurements) = (services.site.nodes(), Vec::new());
+    for (node, known) in nodes
+        .containers_with_nodes()
+        .filter(|(_, known)| is_selected(known))
+    {
+        measurements.extend(node.engine.iter().map(|engine| measure_one(engine, known)));
     }
     let mut all = Vec::from_iter(join_all(measurements).await.into_iter().flatten());
     all.sort_by(|left, right| left.replica.cmp(&right.replica));
-    Ok(all)
+    all
 }
 
-/// Returns `None` if the container has ended, or its engine does not respond.
+/// Returns `None` if the container is gone, or its engine does not respond.
 async fn measure_one(engine: &Engine, known: &ContainerSummary) -> Option<ReplicaUsage> {
-    let stats = engine.stats(&known.id).await.ok()?;
-    let name = known.name.to_string();
-    let (time, memory) = (millicpus(&stats), memory_bytes(&stats));
-    Some(ReplicaUsage::new(name, engine.node, time, memory))
+    let stats = match known.is_running {
+        true => engine.stats(&known.id).await.ok()?,
+        false => Value::Null,
+    };
+    let mut usage = ReplicaUsage::new(
+        known.name.to_string(),
+        engine.node,
+        millicpus(&stats),
+        memory_bytes(&stats),
+    );
+    let sized = engine.inspect_with_size(&known.id).await.ok()?;
+    let names = BTreeSet::from_iter(sized.writable_volumes());
+    let (count, sizes) = (names.len(), volume_sizes(engine, names).await);
+    usage.file_bytes = sized.file_bytes();
+    usage.volume_bytes = (sizes.len() == count).then(|| sizes.values().sum());
+    Some(usage)
 }
 
 /// The engine reports two samples of the container's time, and of the time of all processors together.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arpanet_core::blocking::PersistedValue;
+use arpanet_core::deployment::ServiceSpec;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -37,6 +38,18 @@ pub(crate) struct Tag {
     pub(crate) recorded: u64,
 }
 
+/// An image that this node has received with the option `auto_remove`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Upload {
+    /// Its [normalized](normalize) name. A later upload can have taken that.
+    pub(crate) name: String,
+    /// The id that clients know.
+    pub(crate) id: String,
+    pub(crate) local_id: String,
+    /// The project whose history has had it.
+    pub(crate) project: Option<String>,
+}
+
 /// The content of `endpoint-tags.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -53,6 +66,9 @@ pub(crate) struct TagTable {
     /// The images that only the endpoint has brought to this engine, by their ids there.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) copies: BTreeMap<String, MadeCopy>,
+    /// The uploaded images that go when no revision needs them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) uploads: Vec<Upload>,
     /// Whether the table has been compared with the engine since the start.
     #[serde(skip)]
     pub(crate) is_current: bool,
@@ -176,6 +192,7 @@ impl Tags {
             stored.tags.clone_from(&table.tags);
             stored.origins.clone_from(&table.origins);
             stored.copies.clone_from(&table.copies);
+            stored.uploads.clone_from(&table.uploads);
         });
         if let Err(error) = change.await {
             tracing::warn!(%error, "could not store the times of image tags");
@@ -214,6 +231,13 @@ pub(crate) fn normalize(name: &str) -> String {
         true => short.to_owned(),
         false => format!("{short}:latest"),
     }
+}
+
+/// Returns the project to which the name of an image belongs.
+pub(crate) fn owner(name: &str) -> Option<String> {
+    let registry = name.split_once('/')?.0.to_ascii_lowercase();
+    let project = registry.strip_suffix(ServiceSpec::PROJECT_DOMAIN)?;
+    Some(project.strip_suffix('.')?.to_owned())
 }
 
 pub(crate) fn is_digest(name: &str) -> bool {

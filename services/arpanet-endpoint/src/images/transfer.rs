@@ -180,7 +180,7 @@ pub(crate) async fn wait_for_end(target: &Engine, response: Response) -> Result<
         // The containerd store reports this failure as ordinary output.
         let output = Some(line["stream"].text()).filter(|text| text.starts_with("Error unpacking"));
         if let Some(message) = line["errorDetail"]["message"].as_str().or(output) {
-            return Err(Error::internal(message).on_node(&target.name));
+            return Err(target.explain(Error::internal(message).on_node(&target.name)));
         }
     }
     Ok(())

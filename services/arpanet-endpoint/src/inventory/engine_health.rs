@@ -82,6 +82,12 @@ impl Inventories {
         is_full
     }
 
+    /// Returns the free space of the engine's disk in bytes, if that is known.
+    pub(crate) async fn free_bytes(&self) -> Option<u64> {
+        let directory = self.health.lock().data_directory.clone();
+        self.site.host.free_bytes(&directory).await
+    }
+
     /// Returns the engine that gets a new object of the whole cluster: that of this node, or another one if its disk is full.
     pub(crate) async fn engine_with_room(&self) -> Engine {
         let (is_full, nodes) = (self.probe_disk().await, self.site.nodes());

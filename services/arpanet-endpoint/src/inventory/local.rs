@@ -228,10 +228,17 @@ impl LocalInventory {
             let known_aliases = known.and_then(|known| known.details.as_ref());
             let known_aliases = known_aliases.map(|details| details.aliases.clone());
             let known_aliases = known_aliases.unwrap_or_default();
+            // The engine keeps few events, and none across its own restart.
+            let can_lack_start =
+                changes.info.is_some() && listed.is_running() && listed.service().is_some();
             if (needs_end && inspected.as_ref().is_none_or(Container::is_running))
-                || (inspected.is_none() && lacks_aliases(listed, &known_aliases))
+                || (inspected.is_none()
+                    && (can_lack_start || lacks_aliases(listed, &known_aliases)))
             {
                 inspected = inspect(inventories, listed.id()).await?;
+            }
+            if let Some(inspected) = inspected.as_ref().filter(|_| can_lack_start) {
+                inventories.runs.lock().catch_up(inspected);
             }
             let read = |own: &Container| aliases_of(&own.settings(), listed.replica(), own.id());
             aliases.insert(listed.id(), inspected.as_ref().map_or(known_aliases, read));
@@ -257,6 +264,7 @@ impl LocalInventory {
                 node: inventories.site.local.node,
                 has_exited,
                 is_crash_loop,
+                runs: inventories.runs.lock().get(id),
                 listed,
                 inspected: inspected.as_ref(),
                 aliases: aliases.remove(id).unwrap_or_default(),

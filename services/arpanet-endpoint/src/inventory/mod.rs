@@ -25,6 +25,7 @@ mod reboot;
 mod records;
 #[cfg(test)]
 mod released_state;
+mod runs;
 mod snapshot;
 mod tracker;
 pub(crate) mod vanished;
@@ -46,11 +47,14 @@ use self::last_seen::LastSeen;
 use self::local::LocalInventory;
 use self::queue::Queue;
 use self::records::Records;
+use self::runs::RunLog;
 use crate::docker::{ContainerIdBuf, ContainerKeyBuf};
 use crate::error::{Error, Result};
 use crate::images::ImageCatalog;
 use crate::model::{Caller, Capability, EngineInfo};
-use crate::model::{Inventory, Removal, Removals, Stop, Transfer, Transfers, Vanished};
+use crate::model::{
+    Inventory, Removal, Removals, Stop, Transfer, Transfers, Vanished, VolumeRemoval,
+};
 use crate::transport::{Nodes, Site, history, state_file};
 
 pub(crate) use self::claims::{Claims, Owner};
@@ -71,6 +75,8 @@ pub(crate) struct StoredState {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) stops: BTreeSet<Stop>,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) volume_removals: BTreeSet<VolumeRemoval>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) transfers: BTreeSet<Transfer>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     vanished: BTreeMap<String, Vanished>,
@@ -82,10 +88,18 @@ pub(crate) struct StoredState {
 }
 
 impl StoredState {
+    /// Whether a node is still a member, and has not settled the command with this id.
+    fn is_open(&self, nodes: &Nodes, node: NodeAddr, id: &String) -> bool {
+        let inventory = nodes.get(node).and_then(|node| node.inventory.as_ref());
+        inventory.is_some_and(|inventory| !inventory.settled.contains(id))
+            && !self.settled.contains(id)
+    }
+
     /// Sets the parts of this node's inventory that do not come from its engine.
     fn apply_to(&self, inventory: &mut Inventory) {
         inventory.removals.clone_from(&self.removals);
         inventory.stops.clone_from(&self.stops);
+        inventory.volume_removals.clone_from(&self.volume_removals);
         inventory.transfers.clone_from(&self.transfers);
         inventory.vanished.clone_from(&self.vanished);
         inventory.settled = self.settled.iter().cloned().collect();
@@ -134,6 +148,7 @@ pub(crate) struct Inventories {
     queue: Queue,
     health: parking_lot::Mutex<EngineHealth>,
     crashes: parking_lot::Mutex<Crashes>,
+    runs: parking_lot::Mutex<RunLog>,
     last_seen: parking_lot::Mutex<LastSeen>,
     /// The commands that have ended without starting a container of this node.
     ended_callers: parking_lot::Mutex<BTreeSet<Caller>>,
@@ -182,6 +197,7 @@ impl Inventories {
             major_changes: watch::Sender::default(),
             spares_changed: Notify::new(),
             joined: inventory.info.as_ref().map_or(now, |info| info.joined),
+            runs: RunLog::new(&inventory).into(),
             local: LocalInventory::new(inventory).into(),
             touched: Default::default(),
             running_keepers: Default::default(),
@@ -233,13 +249,20 @@ impl Inventories {
             pending.extend(other.removals.iter().cloned());
             stops.extend(other.stops.iter().cloned());
         }
-        stops.retain(|stop| {
-            let node = nodes.get(stop.node);
-            let inventory = node.and_then(|node| node.inventory.as_ref());
-            inventory.is_some_and(|inventory| !inventory.settled.contains(&stop.id))
-                && !own.settled.contains(&stop.id)
-        });
+        stops.retain(|stop| own.is_open(&nodes, stop.node, &stop.id));
         Removals { pending, stops }
+    }
+
+    /// Returns the removals of volumes that their nodes have not applied yet.
+    pub(crate) fn volume_removals(&self) -> BTreeSet<VolumeRemoval> {
+        let (own, nodes) = (self.own(), self.site.nodes());
+        let others = self
+            .others(&nodes)
+            .flat_map(|(_, other)| &other.volume_removals);
+        let all = others.chain(&own.volume_removals);
+        all.filter(|removal| own.is_open(&nodes, removal.node, &removal.id))
+            .cloned()
+            .collect()
     }
 
     pub(crate) fn transfers(&self) -> Transfers {

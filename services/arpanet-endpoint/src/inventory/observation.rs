@@ -14,7 +14,9 @@ use crate::docker::{Container, Labels, is_user_network, labels};
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, Data, Defect, Details, Generation, Order, Place,
 };
-use crate::model::{CopiedFiles, NetworkNames, OriginalRequest, UrlClaim, networks_of_labels};
+use crate::model::{
+    CopiedFiles, NetworkNames, OriginalRequest, Runs, UrlClaim, networks_of_labels,
+};
 
 /// The limits of a summary, so that it fits into a record.
 const MAX_LABEL_BYTES: usize = 600;
@@ -53,6 +55,7 @@ pub(super) struct Observation<'a> {
     /// See [`Details::has_exited`].
     pub(super) has_exited: bool,
     pub(super) is_crash_loop: bool,
+    pub(super) runs: Runs,
     pub(super) previous: Option<&'a ContainerSummary>,
     /// Whether its events can have been missed.
     pub(super) is_first_list: bool,
@@ -114,6 +117,7 @@ impl Observation<'_> {
                     .map(Arc::new),
                 finished: self.finished(),
                 has_exited: self.has_exited,
+                runs: self.runs,
                 networks: networks.filter(|_| first.is_some()).collect(),
                 aliases: self.aliases.clone(),
                 file_source: CopiedFiles::source_of(listed, self.node),

@@ -22,7 +22,7 @@ use crate::docker::{
 };
 use crate::error::{Error, Result};
 use crate::images::{ImageCatalog, local};
-use crate::model::{Capability, Details, EngineInfo, Inventory};
+use crate::model::{Capability, Details, EngineInfo, Inventory, RunTracker};
 use crate::transport::requests::Refresh;
 use crate::transport::{JsonLines, Request, history};
 
@@ -36,8 +36,8 @@ const BATCH_TIME: Duration = Duration::from_millis(50);
 /// first start fails.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 #[rustfmt::skip]
-const ACTIONS: [&str; 19] = [
-    "create", "start", "kill", "die", "stop", "pause", "unpause", "health_status", "rename", "update", "destroy", "connect", "disconnect",
+const ACTIONS: [&str; 20] = [
+    "create", "start", "kill", "oom", "die", "stop", "pause", "unpause", "health_status", "rename", "update", "destroy", "connect", "disconnect",
     "tag", "pull", "load", "import", "delete", "reload",
 ];
 
@@ -84,6 +84,14 @@ async fn follow(
 ) -> Result<()> {
     let request = Request::get("/events").filter("event", ACTIONS);
     let events = JsonLines::new(inventories.site.local.call(request).await?);
+    // Containers also exit and restart while no agent runs.
+    let actions = RunTracker::ACTIONS.into_iter().chain(["destroy"]);
+    for mut event in history::recent(&inventories.site.local, actions).await {
+        remove_shadowed_attribute(inventories, &mut event);
+        if event["Type"] == "container" {
+            inventories.runs.lock().apply(&event);
+        }
+    }
     let queue = &inventories.queue;
     queue.clear();
     let forget_keepers = || inventories.running_keepers.lock().clear();
@@ -120,6 +128,7 @@ async fn read_events(
             ("container", _) => {
                 let id = ContainerId::new(id);
                 inventories.touched.lock().containers.insert(id.to_owned());
+                inventories.runs.lock().apply(&event);
                 let has_exited = {
                     let mut crashes = inventories.crashes.lock();
                     crashes.apply(&event, stop_command(&event).is_some());
@@ -241,6 +250,7 @@ async fn engine_info(inventories: &Inventories) -> Result<EngineInfo> {
         joined: inventories.joined,
         is_stopped: false,
         probed_fault: None,
+        disk_users: Vec::new(),
         standby_losses: 0,
         is_hidden: false,
         lacks_userland_proxy: !site.host.has_userland_proxy(),

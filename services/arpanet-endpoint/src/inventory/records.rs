@@ -91,6 +91,11 @@ pub(super) fn encode(inventory: &Inventory, earlier: &Records) -> Records {
     add_lists(&mut records, "removals", removals);
     let stops = inventory.stops.iter().map(|stop| (&stop.id, stop));
     add_lists(&mut records, "stops", stops);
+    let volumes = inventory
+        .volume_removals
+        .iter()
+        .map(|removal| (&removal.id, removal));
+    add_lists(&mut records, "volume-removals", volumes);
     let failures = (inventory.failed_takeovers.iter()).map(|failure| (failure.0, failure));
     add_lists(&mut records, "failed-takeovers", failures);
     let transfers = inventory.transfers.iter();
@@ -192,6 +197,7 @@ pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inv
         paths: by_key(paths, |used| &used.path),
         removals: items(records, "removals").collect(),
         stops: items(records, "stops").collect(),
+        volume_removals: items(records, "volume-removals").collect(),
         failed_takeovers: items::<(ContainerIdBuf, String)>(records, "failed-takeovers").collect(),
         stuck_removals: by_key(stuck_removals, |stuck| &stuck.object),
         transfers: items(records, "transfers").collect(),
@@ -243,6 +249,7 @@ mod tests {
                 joined: 1,
                 is_stopped: false,
                 probed_fault: None,
+                disk_users: Vec::new(),
                 standby_losses: 0,
                 is_hidden: false,
                 forwards_ports: true,

@@ -29,12 +29,14 @@ pub(crate) mod replacement;
 mod restarts;
 pub(crate) mod revisions;
 mod runtimes;
+pub(crate) mod sizes;
 pub(crate) mod spares;
 pub(crate) mod start;
 mod stops;
 pub(crate) mod successor;
 mod survey;
 mod sweep;
+mod volume_removals;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,6 +68,8 @@ pub(crate) struct Services {
     pub(crate) holdings: revisions::custody::Holdings,
     /// The result of the last restart that a client of this node has requested, by the name of its service or group.
     failed_restarts: Recent<String, Option<rolling_restart::FailedRestart>>,
+    /// The last measured bytes of this node's volumes, by their names.
+    volume_sizes: Recent<String, u64>,
     /// A start that prefers addresses holds this exclusively, until its container has them.
     starts: Arc<tokio::sync::RwLock<()>>,
 }
@@ -87,6 +91,7 @@ impl Services {
             aside: Default::default(),
             holdings: Default::default(),
             failed_restarts: Recent::new(rolling_restart::FAILURE_TIME),
+            volume_sizes: Recent::new(sizes::MAX_AGE),
             starts: Arc::default(),
         });
         source::resume(&services.inventories).await;

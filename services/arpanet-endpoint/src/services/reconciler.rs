@@ -20,9 +20,11 @@ use super::restarts::Restarts;
 use super::revisions::custody::Custody;
 use super::revisions::logs::CrashLogs;
 use super::revisions::recorder::Recorder;
+use super::sizes::DiskUsers;
 use super::spares::Spares;
 use super::stops::PendingStops;
 use super::sweep::Sweep;
+use super::volume_removals::PendingVolumeRemovals;
 use super::workloads::spread::Originals;
 
 /// When a duty must look again.
@@ -52,6 +54,8 @@ pub(super) fn start(services: &Arc<Services>) {
     run::<Upkeep>(services);
     run::<PendingRemovals>(services);
     run::<PendingStops>(services);
+    run::<PendingVolumeRemovals>(services);
+    run::<DiskUsers>(services);
     run::<Spares>(services);
     run::<Deputies>(services);
     run::<Standby>(services);

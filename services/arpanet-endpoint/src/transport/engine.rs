@@ -184,11 +184,9 @@ impl Engine {
         checked.map_err(|error| self.explain(error).on_node(&self.name))
     }
 
-    /// Gives an error of this node the fault [`Fault::DiskFull`] if that is its cause. Engines report that only in their text.
+    /// Gives an error of this node the fault [`Fault::DiskFull`] if that is its cause.
     pub(crate) fn explain(&self, error: Error) -> Error {
-        let message = error.message.to_lowercase();
-        let is_full = message.contains("no space left") || message.contains("disk quota exceeded");
-        match is_full && error.fault == Fault::Internal {
+        match Error::blames_disk(&error.message) && error.fault == Fault::Internal {
             true => Error::disk_full(error.message, &self.name),
             false => error,
         }

@@ -20,7 +20,7 @@ const RECENT_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Returns the events with these actions that this node's engine still stores. If the request
 /// fails, some or all events are missing.
-pub(crate) async fn recent(engine: &Engine, actions: [&str; 2]) -> Vec<Value> {
+pub(crate) async fn recent(engine: &Engine, actions: impl IntoIterator<Item = &str>) -> Vec<Value> {
     let end = now();
     let request = Request::get("/events")
         .filter("event", actions)

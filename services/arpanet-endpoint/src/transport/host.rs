@@ -10,6 +10,7 @@ use std::time::Duration;
 use arpanet_core::cluster::CallStream;
 use arpanet_core::runtime::PublishedPort;
 use futures_util::future::BoxFuture;
+use rustix::fs::StatVfs;
 use tokio::net::{UnixStream, lookup_host};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -40,6 +41,18 @@ pub trait EngineHost: std::fmt::Debug + Send + Sync {
     fn is_full<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, bool> {
         let _ = directory;
         Box::pin(async { false })
+    }
+
+    /// Returns the free space of the file system with a directory of the engine, in bytes. `None` if it is unknown, which is the default.
+    fn free_bytes<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Option<u64>> {
+        let _ = directory;
+        Box::pin(async { None })
+    }
+
+    /// Returns the bytes that a volume takes, if the host knows that without reading its files. The default is `None`.
+    fn volume_bytes(&self, name: &str) -> Option<u64> {
+        let _ = name;
+        None
     }
 
     /// Whether the engine could bind the port of the host.
@@ -104,6 +117,16 @@ pub(crate) struct LocalHost(
 );
 
 impl LocalHost {
+    async fn file_system(&self, directory: &str) -> Option<StatVfs> {
+        let measure = async {
+            let path = self.root().await?.join(directory.trim_start_matches('/'));
+            spawn_blocking(move || rustix::fs::statvfs(path).ok())
+                .await
+                .ok()?
+        };
+        timeout(PATH_TIMEOUT, measure).await.ok()?
+    }
+
     async fn open(&self) -> io::Result<UnixStream> {
         loop {
             match UnixStream::connect(&self.0).await {
@@ -139,20 +162,21 @@ impl EngineHost for LocalHost {
     }
 
     fn is_full<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, bool> {
-        let measure = async move {
-            let path = self.root().await?.join(directory.trim_start_matches('/'));
-            let disk = spawn_blocking(move || rustix::fs::statvfs(path))
-                .await
-                .ok()?
-                .ok()?;
-            let (free, size) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
-            // Btrfs reports no inodes at all.
-            Some(
+        Box::pin(async {
+            self.file_system(directory).await.is_some_and(|disk| {
+                let (free, size) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
+                // Btrfs reports no inodes at all.
                 free < MIN_FREE_BYTES.min(size / 100)
-                    || disk.f_favail < MIN_FREE_INODES.min(disk.f_files / 100),
-            )
-        };
-        Box::pin(async { timeout(PATH_TIMEOUT, measure).await == Ok(Some(true)) })
+                    || disk.f_favail < MIN_FREE_INODES.min(disk.f_files / 100)
+            })
+        })
+    }
+
+    fn free_bytes<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Option<u64>> {
+        Box::pin(async {
+            let disk = self.file_system(directory).await?;
+            Some(disk.f_bfree * disk.f_frsize)
+        })
     }
 
     /// This process can have other mounts than the engine, such as a private /tmp.

@@ -117,6 +117,8 @@ pub(crate) enum LocalLock<'a> {
     Call(&'a str),
     /// A task undoes a command of this project that has lost its entry node. A further reference to the mutex pauses that.
     Recovery(&'a str),
+    /// A task measures the volume with this name.
+    Measurement(&'a str),
     /// A task starts or removes the keeper with this name, or writes the program of keepers.
     Keeper(&'a str),
 }

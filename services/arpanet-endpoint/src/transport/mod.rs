@@ -4,6 +4,7 @@
 
 pub(crate) mod attach;
 mod calls;
+mod cancellation;
 mod engine;
 pub(crate) mod history;
 mod host;
@@ -28,6 +29,7 @@ pub(crate) mod store;
 pub(crate) mod traffic;
 
 pub(crate) use self::calls::{IsCallOpen, OpenCall, RECONNECTION_TIME};
+pub(crate) use self::cancellation::{Cancel, Cancellation};
 pub(crate) use self::engine::{Engine, PEER_PREFIX};
 pub use self::host::{BackupCatalog, EngineHost, UrlProxy};
 pub(crate) use self::host::{LocalHost, LogLimitCheck};

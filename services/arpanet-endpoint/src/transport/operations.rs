@@ -143,6 +143,14 @@ impl Engine {
         Ok(Container::new(inspected))
     }
 
+    /// Same as [`inspect`](Self::inspect), with the [size of its own files](Container::file_bytes). The engine reads them for that.
+    pub(crate) async fn inspect_with_size(&self, container: &str) -> Result<Container> {
+        let request = Request::get(format!("/containers/{container}/json")).param("size", true);
+        self.json_within(CALL_TIMEOUT, request)
+            .await
+            .map(Container::new)
+    }
+
     /// Whether the engine confirms that it does not have a container. Waits for the end of a removal that has begun.
     pub(crate) async fn lacks(&self, container: &str) -> bool {
         let since = Instant::now();
@@ -203,6 +211,12 @@ impl Engine {
         self.json(action(container, Verb::Stop)).await.map(drop)
     }
 
+    /// Same as [`stop`](Self::stop), and kills the container after one second.
+    pub(crate) async fn stop_quickly(&self, container: &str) -> Result<()> {
+        self.apply(action(container, Verb::Stop).param("t", 1))
+            .await
+    }
+
     pub(crate) async fn kill(&self, container: &str) -> Result<()> {
         self.apply(action(container, "kill")).await
     }
@@ -261,6 +275,10 @@ impl Engine {
 
     pub(crate) async fn image(&self, name: &str) -> Result<Value> {
         self.get(&format!("/images/{name}/json")).await
+    }
+
+    pub(crate) async fn images(&self) -> Result<Vec<Value>> {
+        self.get("/images/json").await.map(Json::into_items)
     }
 
     pub(crate) async fn image_id(&self, name: &str) -> Result<String> {

@@ -19,4 +19,9 @@ impl<T: Default> SharedByName<T> {
         *entry = Arc::downgrade(&value);
         value
     }
+
+    /// Returns the value that is in use, if there is one. Later users get a new one.
+    pub(crate) fn take(&self, name: &str) -> Option<Arc<T>> {
+        self.0.lock().remove(name)?.upgrade()
+    }
 }

@@ -82,6 +82,8 @@ pub(crate) struct Site {
     pub(crate) node_source: OnceLock<Weak<dyn NodeSource>>,
     /// The locks that this node grants to the cluster, and its local ones.
     pub(crate) locks: SharedByName<tokio::sync::Mutex<()>>,
+    /// The signals of this node's deploys, by the names of their services.
+    pub(crate) cancellations: SharedByName<super::Cancellation>,
     /// The ids of the commands that this agent has served right after its start. It knows their end, so it awaits no reconnection.
     pub(crate) first_calls: Mutex<BTreeSet<String>>,
     pub(crate) stopped: CancellationToken,

@@ -56,6 +56,7 @@ pub(crate) async fn load(catalog: &ImageCatalog, name: &str, mut archive: Body) 
     };
     let cause = match tokio::join!(convert, load) {
         (Ok(()), Ok(())) => return Ok(require(catalog, name).await?.latest.id),
+        (_, Err(error)) if error.is_disk_full() => return Err(error),
         (Err(error), _) => error.to_string(),
         (_, Err(error)) if error.fault == Fault::Internal => error.message,
         (_, Err(error)) => return Err(error),

@@ -16,6 +16,16 @@ pub(crate) type VolumeLocation = model::VolumeLocation<Engine>;
 /// have different volumes with this name.
 pub(crate) async fn find(inventories: &Inventories, name: &str) -> Result<VolumeLocation> {
     inventories.check_volume_not_moving(name)?;
+    // A new container, perhaps of another customer, would otherwise get the files.
+    let mut removals = inventories.volume_removals().into_iter();
+    if let Some(removal) = removals.find(|removal| removal.name == name) {
+        let node = inventories.site.nodes().name(removal.node);
+        let message =
+            format!("an earlier volume {name} was removed, and {node} has not deleted it yet");
+        return Err(Error::unavailable(message).with_hint(format!(
+            "start {node}, or give it up with arpanet2 forget {node}"
+        )));
+    }
     let location = find_even_if_moving(inventories, name).await?;
     inventories.check_volume_not_moving(name).map(|()| location)
 }

@@ -8,7 +8,7 @@ use arpanet_client::problems::{ClusterState, Problem};
 use arpanet_client::{NodeDetails, StatusDetails};
 use arpanet_core::relocation::FailoverSettings;
 use arpanet_endpoint::Access;
-use arpanet_testkit::engine::{EngineCluster, FakeEngine};
+use arpanet_testkit::engine::{EngineCluster, EngineState, FakeEngine};
 use arpanet_testkit::random_tests::for_each_seed;
 use arpanet_testkit::simulation::{TestImage, World};
 use serde_json::{Value, json};
@@ -173,6 +173,13 @@ impl SimulatedCluster {
             .collect()
     }
 
+    /// Calls a function with the engine and the id of the container with this name.
+    pub(crate) fn with_container(&self, name: &str, change: impl FnOnce(&mut EngineState, &str)) {
+        let engine = &mut *self.hosts[self.hosts_of(name)[0]].engine.state();
+        let id = engine.find(name).unwrap().id.clone();
+        change(engine, &id);
+    }
+
     /// Adds a line to the first volume or path of a container, and returns all its lines.
     pub(crate) fn append(&self, host: usize, name: &str, line: &str) -> String {
         let state = &mut *self.hosts[host].engine.state();
@@ -190,6 +197,12 @@ impl SimulatedCluster {
 
     /// Returns the problems that make `status --check` fail on a host.
     pub(crate) async fn problems(&self, host: usize) -> Vec<Problem> {
+        let mut all = self.all_problems(host).await;
+        all.retain(|it| it.degrades);
+        all
+    }
+
+    pub(crate) async fn all_problems(&self, host: usize) -> Vec<Problem> {
         let node = self.node(host);
         let nodes = node
             .nodes()
@@ -208,11 +221,7 @@ impl SimulatedCluster {
             node.applications(),
             [node.ingress(), node.published_ports()].concat(),
         );
-        state
-            .problems()
-            .into_iter()
-            .filter(|it| it.degrades)
-            .collect()
+        state.problems()
     }
 
     /// Same as [`problems`](Self::problems), as one text.

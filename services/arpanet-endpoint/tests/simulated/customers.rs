@@ -288,7 +288,7 @@ async fn a_project_without_replicas_ends_with_its_images_and_logs() {
     let web = untrusted("shop/web", ContainerSpec::image(image)).nodes("0.1");
     api.upload_image(image, image_archive(1)).await.unwrap();
     cluster.apply(0, &web).await.unwrap();
-    cluster.apply(0, &web.replicas(0)).await.unwrap();
+    api.remove("shop/web", false).await.unwrap();
     assert!(!has_image());
 
     api.upload_image(image, image_archive(1)).await.unwrap();

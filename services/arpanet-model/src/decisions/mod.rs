@@ -21,6 +21,7 @@
 pub mod backups;
 pub mod changes;
 pub mod creation;
+pub mod disk_limit;
 pub mod duplicates;
 pub mod fit;
 mod local_projects;

@@ -138,6 +138,18 @@ impl Container {
         self.state("Error").text()
     }
 
+    /// Returns the size of the files that it has written outside of its mounts. Engines report that only on request.
+    pub fn file_bytes(&self) -> Option<u64> {
+        self.json["SizeRw"].as_u64()
+    }
+
+    /// Returns the names of the volumes to which it can write.
+    pub fn writable_volumes(&self) -> Vec<String> {
+        let mounts = self.mounts().into_iter();
+        let volumes = mounts.filter(|mount| mount.is_writable && !mount.is_bind());
+        volumes.map(|mount| mount.source).collect()
+    }
+
     /// Returns how often its restart policy has started it since the last start by a client.
     pub fn restart_count(&self) -> u64 {
         self.json["RestartCount"].as_u64().unwrap_or_default()

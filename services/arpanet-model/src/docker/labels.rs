@@ -56,6 +56,8 @@ pub const TRANSFER: &str = "arpanet.placement.transfer";
 pub const SPEC: &str = "arpanet.spec";
 /// The seconds after which a command of the service API is stopped.
 pub const TIMEOUT: &str = "arpanet.timeout";
+/// The [disk space](arpanet_core::deployment::ServiceSpec::disk_bytes) that a service of `apply` may use on a node, in bytes.
+pub const DISK_LIMIT: &str = "arpanet.disk-limit";
 
 pub const COMPOSE_PREFIX: &str = conventions::COMPOSE_PREFIX;
 pub const PROJECT: &str = "com.docker.compose.project";
@@ -89,7 +91,7 @@ const MAX_SERVICE_BYTES: usize = 253;
 pub const READ: &[&str] = &[
     ID, PROJECT, SERVICE, NUMBER, CONFIG_HASH, ONE_OFF, label::REVISION, REPLICA, ORIGINAL, CALLER, GENERATION, NODE, GROUP, HOME, MEMORY,
     PORTS, label::PUBLISHED, label::PORTS_OF, REPLACES, FORMER_IDS, label::MODE, label::FAILOVER, label::UNHEALTHY, label::DISPOSABLE, label::SOCKET, label::UPDATE,
-    label::SHAREABLE, label::UPDATE_MONITOR, label::PROXY, label::BACKUP,
+    label::SHAREABLE, label::UPDATE_MONITOR, label::PROXY, label::BACKUP, DISK_LIMIT,
     label::UPDATE_TIMEOUT, label::HOME, label::NODE, IMAGE, HOOK, DEPENDS_ON, label::INGRESS, label::SERVICE, label::GROUP, label::NET,
     label::IP, label::PORT, label::PLUGIN, TIMEOUT, WORKING_DIR, CONFIG_FILES,
     label::PLACEMENT, label::FORMER_ADDRESSES, FILES, REQUEST, SIDECARS, SPEC, label::URL, label::URLS, label::CADDY,

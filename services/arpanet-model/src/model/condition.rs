@@ -1,6 +1,7 @@
 //! The one rule for whether a container is broken. `status`, the readiness of a successor and rollbacks all use it.
 
 use arpanet_core::application::{Cause, ServingState, reason};
+use arpanet_core::format_bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::docker::{Container, Status};
@@ -101,6 +102,15 @@ impl Condition {
             ServingState::Crashed,
             "was stopped by a restart of its engine",
         )
+    }
+
+    /// Returns the condition of a container whose service has exceeded this limit, in bytes.
+    pub fn above_disk_limit(limit: Option<u64>) -> Self {
+        let size = limit
+            .map(|bytes| format!(" of {}", format_bytes(bytes)))
+            .unwrap_or_default();
+        let reason = format!("was stopped, because its service has exceeded its disk limit{size}");
+        Self::failed(ServingState::Stopped, reason).with_cause(Cause::DiskLimit)
     }
 
     pub const fn new(state: ServingState) -> Self {

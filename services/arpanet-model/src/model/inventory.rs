@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use arpanet_core::NodeAddr;
-use arpanet_core::application::{EngineFault, StuckRemoval};
+use arpanet_core::application::{DiskUser, EngineFault, StuckRemoval};
 use arpanet_core::ingress::PublicPort;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -28,6 +28,8 @@ pub struct Inventory {
     pub removals: BTreeSet<Removal>,
     /// Containers of other nodes that clients of this one have stopped while they were lost.
     pub stops: BTreeSet<Stop>,
+    /// Volumes that clients of this node have removed while they were unreachable.
+    pub volume_removals: BTreeSet<VolumeRemoval>,
     /// Why this node could not take over containers, as the start of each error by the container's id.
     pub failed_takeovers: BTreeMap<ContainerIdBuf, String>,
     /// The removals that this node's engine keeps refusing, by their objects.
@@ -39,7 +41,7 @@ pub struct Inventory {
     pub kept_networks: BTreeSet<String>,
     /// The disappearances of containers on any node that this one has noticed, by their ids.
     pub vanished: BTreeMap<String, Vanished>,
-    /// The ids of the latest disappearances that need no attention, and of the [stops](Stop) that this node has applied.
+    /// The ids of the latest disappearances that need no attention, and of the [stops](Stop) and [removals of volumes](VolumeRemoval) that this node has applied.
     pub settled: BTreeSet<String>,
     /// The desired states that this node has written, or has adopted from a node that is down.
     pub desired: Arc<DesiredStates>,
@@ -113,6 +115,9 @@ pub struct EngineInfo {
     /// Any other fault. Read this through [`fault`](Self::fault).
     #[serde(default, rename = "fault", skip_serializing_if = "is_default")]
     pub probed_fault: Option<EngineFault>,
+    /// What takes the most space, while the disk is full.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disk_users: Vec<DiskUser>,
     /// Changes when the node has lost something that it keeps as a deputy. The other nodes then check their recipes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub standby_losses: u64,
@@ -252,6 +257,15 @@ pub struct Stop {
     pub node: NodeAddr,
     /// See [`AnyContainer::key`].
     pub key: ContainerKeyBuf,
+}
+
+/// A volume to delete when its node returns.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct VolumeRemoval {
+    /// Identifies the command.
+    pub id: String,
+    pub node: NodeAddr,
+    pub name: String,
 }
 
 /// The removals and stops of all nodes that have not been applied yet.

@@ -18,6 +18,7 @@ mod names;
 mod node;
 pub mod policy;
 mod routing;
+mod runs;
 pub mod runtime;
 mod stamp;
 mod summary;
@@ -44,13 +45,15 @@ pub use self::identity::{
     split_temporary_of, temporary_name,
 };
 pub use self::inventory::{
-    EngineInfo, Inventory, Removal, Removals, Stop, UsedPath, Vanished, VolumeSummary, stable_hash,
+    EngineInfo, Inventory, Removal, Removals, Stop, UsedPath, Vanished, VolumeRemoval,
+    VolumeSummary, stable_hash,
 };
 pub use self::lost::{Found, LostContainer};
 pub use self::member::{Generation, Member, Order};
 pub use self::names::{NetworkNames, aliases_of, networks_of_labels};
 pub use self::node::{Link, LinkState, Node, Nodes};
 pub use self::routing::routing_version;
+pub use self::runs::{RunTracker, Runs};
 pub use self::stamp::{OriginalRequest, Stamp, published_label};
 pub use self::summary::{ContainerSummary, Details, Protection};
 pub use self::ties::{Dependencies, Pull, means};

@@ -8,8 +8,9 @@ use arpanet_core::application::{Cause, ServingState};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::inventory::is_default;
 use super::{
-    AnyContainer, Condition, Data, DataKind, NetworkNames, Place, ServiceId, UrlClaim, policy,
+    AnyContainer, Condition, Data, DataKind, NetworkNames, Place, Runs, ServiceId, UrlClaim, policy,
 };
 use crate::docker::{ContainerId, ContainerIdBuf, ContainerName, ContainerNameBuf, Labels, labels};
 
@@ -42,6 +43,9 @@ pub struct Details {
     /// Whether it has ended without a command, while the agent was following it. Its restart policy can have hidden that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_exited: bool,
+    /// Empty from a node of version 0.1.5.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub runs: Runs,
     /// Whether a command has ended its last run, through an endpoint or on its engine's own socket.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped_by_command: bool,
@@ -149,6 +153,18 @@ impl ContainerSummary {
     /// Whether the container [has exited](Details::has_exited). Also true if its node is too old to publish that.
     pub fn can_have_exited(&self) -> bool {
         (self.details.as_ref()).is_none_or(|details| details.has_exited)
+    }
+
+    pub fn runs(&self) -> Runs {
+        (self.details.as_ref()).map_or_else(Runs::default, |details| details.runs)
+    }
+
+    /// Returns the disk space that its service may use on its node, in bytes.
+    pub fn disk_limit(&self) -> Option<u64> {
+        let labels = self.labels();
+        labels
+            .parse(labels::DISK_LIMIT)
+            .filter(|_| labels.is_applied())
     }
 
     /// See [`Details::file_source`].

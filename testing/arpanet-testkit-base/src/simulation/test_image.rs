@@ -14,4 +14,6 @@ pub enum TestImage {
     Crashing,
     /// It keeps running, and never passes its check.
     NeverReady,
+    /// The kernel kills it for lack of memory, right after each start.
+    OutOfMemory,
 }

@@ -1,7 +1,7 @@
 //! The containers of the fake engine.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use serde_json::{Map, Value, json};
@@ -30,6 +30,8 @@ pub struct Container {
     pub is_unhealthy: bool,
     /// The files that clients have copied into it, outside of its mounts.
     pub files: BTreeMap<PathBuf, File>,
+    /// The bytes that its program has written outside of its mounts.
+    pub file_bytes: u64,
     /// `None` unless its image is [declared](EngineState::declare_images).
     pub(super) behaviour: Option<TestImage>,
     /// Whether it has not passed the check of its declared image since its start.
@@ -193,6 +195,11 @@ impl EngineState {
             .ok_or((404, format!("No such container: {reference}")))?;
         let (id, is_running) = (&container.id.clone(), container.is_running());
         match action {
+            "json" if request.is_true("size") => {
+                let mut inspected = container.inspected();
+                inspected["SizeRw"] = container.file_bytes.into();
+                return Ok((200, inspected));
+            }
             "json" => return Ok((200, container.inspected())),
             "stats" => return Ok((200, super::programs::usage())),
             "resize" => {}
@@ -373,6 +380,7 @@ impl EngineState {
             id: id.clone(),
             name,
             files: BTreeMap::new(),
+            file_bytes: 0,
             behaviour: self.behaviours.get(text(&image["Id"])).copied(),
             is_starting: false,
             log: Vec::new(),
@@ -408,6 +416,9 @@ impl EngineState {
         }
         let exit_code = container.run();
         self.emit_container("start", id, None);
+        if self.containers[id].behaviour == Some(TestImage::OutOfMemory) {
+            self.emit_container("oom", id, None);
+        }
         if let Some(code) = exit_code {
             self.exit(id, code);
         }
@@ -444,6 +455,20 @@ impl EngineState {
     pub fn run_out_of_memory(&mut self, id: &str) {
         self.emit_container("oom", id, None);
         self.crash_once(id);
+    }
+
+    /// Makes a container's file at a path grow, or shrink for a negative number. The file is in the volume that has the path, if any has.
+    pub fn grow_file(&mut self, id: &str, path: &str, bytes: i64) {
+        let container = self.containers.get_mut(id).unwrap();
+        let has_path = |mount: &&Value| Path::new(path).starts_with(text(&mount["Destination"]));
+        let size = match container.mounts.iter().find(has_path) {
+            Some(mount) => self
+                .volume_bytes
+                .entry(text(&mount["Name"]).to_owned())
+                .or_default(),
+            None => &mut container.file_bytes,
+        };
+        *size = size.saturating_add_signed(bytes);
     }
 
     /// Sets the result of a container's health check.

@@ -254,6 +254,26 @@ impl EngineHost for FakeHost {
         )
     }
 
+    fn free_bytes<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Option<u64>> {
+        let state = self.engine.state();
+        let files = state.containers.values().map(|own| &own.file_bytes);
+        let free = files
+            .chain(state.volume_bytes.values())
+            .fold(u64::MAX, |free, used| free.saturating_sub(*used));
+        Box::pin(async move { Some(free) })
+    }
+
+    fn volume_bytes(&self, name: &str) -> Option<u64> {
+        Some(
+            self.engine
+                .state()
+                .volume_bytes
+                .get(name)
+                .copied()
+                .unwrap_or_default(),
+        )
+    }
+
     fn resolve<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
         let known = self.engine.state().registry_addresses.get(name).cloned();
         Box::pin(async { Ok(known.unwrap_or_else(|| vec![PUBLIC_REGISTRY])) })

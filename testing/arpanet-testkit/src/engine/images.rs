@@ -28,7 +28,7 @@ fn describe(id: String, name: Option<&str>) -> (String, Value) {
     let volumes = (name == Some(IMAGE_WITH_VOLUME)).then(|| json!({"/data": {}}));
     let tags = Vec::from_iter(name.map(with_tag));
     let image = json!({
-        "Id": id, "RepoTags": tags, "Architecture": "amd64", "Created": 1,
+        "Id": id, "RepoTags": tags, "Architecture": "amd64", "Created": 1, "Size": 10 << 20,
         "Config": {"Volumes": volumes}, "RootFS": {"Layers": ["sha256:0"]},
     });
     (id, image)

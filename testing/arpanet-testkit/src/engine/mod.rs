@@ -82,6 +82,8 @@ pub struct EngineState {
     pub volumes: BTreeMap<String, Value>,
     /// The lines that containers have written, by the name of a volume or by a path.
     pub content: BTreeMap<String, BTreeSet<String>>,
+    /// The bytes that programs have [written](Self::grow_file), by the name of a volume.
+    volume_bytes: BTreeMap<String, u64>,
     /// The subnets of the networks with the driver of arpanet2, by name.
     pub networks: BTreeMap<String, String>,
     /// The containers that were removed, as they were before.
@@ -140,6 +142,7 @@ impl FakeEngine {
             clock_delay: Duration::ZERO,
             volumes: BTreeMap::new(),
             content: BTreeMap::new(),
+            volume_bytes: BTreeMap::new(),
             networks: BTreeMap::new(),
             removed_containers: Vec::new(),
             removed_data: Vec::new(),

@@ -64,6 +64,9 @@ impl Container {
             self.write(STDERR, format!("{image} has crashed"));
             return Some(1);
         }
+        if self.behaviour == Some(TestImage::OutOfMemory) {
+            return Some(137);
+        }
         let script = texts(&self.body["Cmd"]).pop().unwrap_or_default();
         let is_command = is_one_off && self.behaviour.is_some();
         let waits = script.contains("sleep ")

@@ -98,6 +98,7 @@ impl EngineState {
 
     pub(super) fn remove_volume(&mut self, name: &str) {
         self.volumes.remove(name);
+        self.volume_bytes.remove(name);
         if let Some(root) = &self.root {
             let _ =
                 std::fs::remove_dir_all(root.join(format!("{}/volumes/{name}", &DATA_ROOT[1..])));

@@ -10,7 +10,7 @@ use arpanet_core::{Cluster, ClusterApi, Deployments, NodeAddr};
 use tokio::time::Instant;
 
 use super::{HostRef, TestImage, World};
-use crate::engine::{EngineCluster, FakeEngine};
+use crate::engine::{Ailment, EngineCluster, EngineState, FakeEngine};
 
 /// The minor number of the engines' API version.
 const API_VERSION: u16 = 51;
@@ -100,6 +100,51 @@ impl SimulatedCluster {
     #[track_caller]
     pub fn can_connect(&self, container: &str, destination: &str) -> bool {
         self.0.can_connect(container, destination)
+    }
+
+    /// Lets a running container, such as `shop-web-1`, write this number of bytes to a path. A negative number deletes that many.
+    ///
+    /// # Panics
+    /// If no host runs that container. That also holds for the next two methods.
+    #[track_caller]
+    pub fn write(&self, container: &str, path: &str, bytes: i64) {
+        self.with_running(container, |engine, id| engine.grow_file(id, path, bytes));
+    }
+
+    /// Kills the program of a running container with SIGKILL. Its restart policy starts it again at once.
+    #[track_caller]
+    pub fn kill(&self, container: &str) {
+        self.with_running(container, EngineState::crash_once);
+    }
+
+    /// Same as [`kill`](Self::kill), for lack of memory.
+    #[track_caller]
+    pub fn run_out_of_memory(&self, container: &str) {
+        self.with_running(container, EngineState::run_out_of_memory);
+    }
+
+    #[track_caller]
+    fn with_running(&self, container: &str, change: impl FnOnce(&mut EngineState, &str)) {
+        for host in &self.0.hosts {
+            let mut engine = host.engine.state();
+            if let Some(id) = engine
+                .find(container)
+                .filter(|own| own.is_running())
+                .map(|own| own.id.clone())
+            {
+                return change(&mut engine, &id);
+            }
+        }
+        panic!("no host runs the container {container}");
+    }
+
+    /// Fills the disk of a host, or frees it. Its node notices that within 10 s.
+    #[track_caller]
+    pub fn set_disk_full(&self, host: impl HostRef, is_full: bool) {
+        let engine = &self.0.hosts[self.index(host)].engine;
+        engine
+            .state()
+            .set_ailment(is_full.then_some(Ailment::DiskFull));
     }
 
     /// Makes all hosts resolve the name of a registry, without its port, to these addresses. Any other name has a public address.

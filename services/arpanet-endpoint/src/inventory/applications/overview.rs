@@ -94,6 +94,11 @@ fn describe_node(applications: &mut Applications, member: &Source) {
     if let Some(fault) = info.fault() {
         applications.engine_faults.insert(node, fault);
     }
+    if info.has_full_disk() && !info.disk_users.is_empty() {
+        applications
+            .disk_users
+            .insert(node, info.disk_users.clone());
+    }
     let projects = (inventory.containers.values()).filter_map(ContainerSummary::local_project);
     let projects = BTreeSet::from_iter(projects.map(str::to_owned));
     // Podman cannot use the networks of the cluster.
@@ -144,6 +149,7 @@ fn compare(
             // A stopped service of `apply` outlasts a prune of its containers.
             let condition = match state.should_run(number) {
                 true => Condition::caused(ServingState::Lost, Cause::Missing),
+                false if state.is_above_disk_limit(number) => Condition::above_disk_limit(None),
                 false if state.is_applied() => Condition::new(ServingState::Stopped),
                 false => continue,
             };
@@ -158,10 +164,8 @@ fn compare(
     for entry in entries {
         let container = entry.container;
         let is_moving = || snapshot.transfers.is_moving(container.key());
-        let run_state = || {
-            let state = desired.get(&container.managed_service()?.to_string())?;
-            state.run_state(container.number())
-        };
+        let state = || desired.get(&container.managed_service()?.to_string());
+        let run_state = || state()?.run_state(container.number());
         let is_stopped = || {
             container.place() == Place::Current && matches!(run_state(), Some(RunState::Stopped(_)))
         };
@@ -171,6 +175,11 @@ fn compare(
             }
             (Some(Difference::Outdated(_)), ServingState::Running) => {
                 Condition::caused(ServingState::Running, Cause::Outdated)
+            }
+            (None, ServingState::Stopped | ServingState::Crashed)
+                if state().is_some_and(|own| own.is_above_disk_limit(container.number())) =>
+            {
+                Condition::above_disk_limit(container.disk_limit())
             }
             // The events of a stop can be lost in a crash of the engine.
             (None, ServingState::Crashed) if is_stopped() => Condition::new(ServingState::Stopped),

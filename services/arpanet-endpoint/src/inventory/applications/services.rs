@@ -74,6 +74,14 @@ fn describe_containers(entries: &[Entry<'_>]) -> Vec<ServiceContainer> {
         let (name, reason) = (container.name.to_string(), condition.reason.clone());
         let mut described = ServiceContainer::new(entry.node, name, state, reason);
         described.cause = condition.cause;
+        let runs = container.runs();
+        (described.started_at, described.restarts) = (runs.started_at(), runs.restarts);
+        described.last_exit = runs.last_exit;
+        if let Some((reason, exit)) = described.reason.as_mut().zip(runs.last_exit)
+            && condition.state == ServingState::Restarting
+        {
+            *reason = format!("{reason}, and {exit}");
+        }
         described
     };
     entries.iter().map(describe).collect()

@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::docker::{ContainerKey, labels};
 use crate::error::{Error, Result};
 use crate::inventory::{Inventories, LostContainer, StoredState, vanished};
-use crate::model::{AnyContainer, DesiredState, Intent, Place, Removal, RunState, ServiceId, Stop};
+use crate::model::{
+    AnyContainer, DesiredState, Intent, Place, Removal, RunState, ServiceId, Stop, VolumeRemoval,
+};
 
 type Target<'a> = &'a (dyn AnyContainer + Sync);
 
@@ -17,6 +19,8 @@ type Target<'a> = &'a (dyn AnyContainer + Sync);
 pub(crate) struct Deferred {
     stops: Vec<Stop>,
     removals: Vec<Removal>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    volumes: Vec<VolumeRemoval>,
     /// The ids of the disappearances that the command has [settled](vanished).
     pub(crate) settled: BTreeSet<String>,
 }
@@ -35,13 +39,23 @@ impl Deferred {
             .extend(vanished::id_on(&lost.node, &lost.summary));
     }
 
+    /// Has a volume deleted when its node returns.
+    pub(crate) fn remove_volume(&mut self, node: NodeAddr, name: &str) {
+        let (id, name) = (labels::new_id(), name.to_owned());
+        self.volumes.push(VolumeRemoval { id, node, name });
+    }
+
     pub(super) fn is_empty(&self) -> bool {
-        self.stops.is_empty() && self.removals.is_empty() && self.settled.is_empty()
+        self.stops.is_empty()
+            && self.removals.is_empty()
+            && self.volumes.is_empty()
+            && self.settled.is_empty()
     }
 
     pub(super) fn add_to(self, own: &mut StoredState) {
         own.stops.extend(self.stops);
         own.removals.extend(self.removals);
+        own.volume_removals.extend(self.volumes);
         own.settle(self.settled);
     }
 }

@@ -1,7 +1,7 @@
 //! Applies the [steps](crate::decisions::steps) of a replacement to a service, until it is settled or waits for a client.
 
 use std::collections::BTreeMap;
-
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
@@ -19,7 +19,9 @@ use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Defect, EngineInfo, Generation, Member, Order, Place, ServiceId};
 
 use crate::services::revisions::recorder::RecordFailure;
-use crate::transport::{ClusterLock, Engine, Lease, RETRY_INTERVAL, Site, outlast_prunes};
+use crate::transport::{
+    Cancellation, ClusterLock, Engine, Lease, RETRY_INTERVAL, Site, outlast_prunes,
+};
 
 /// Time for which a step that fails is repeated.
 const RETRY_TIME: Duration = Duration::from_secs(15);
@@ -63,6 +65,20 @@ fn can_keep_name(member: &Member, place: Place, situation: Situation<'_>) -> boo
     }
 }
 
+/// Whether a container of a successor's generation has started on data, so that no predecessor may return.
+fn has_used_data(next: &Member, members: &[Member]) -> bool {
+    let has_started = |own: &Member| own.generation == next.generation && own.has_started;
+    next.generation.order == Order::DeployOnData && members.iter().any(has_started)
+}
+
+/// Whether a cancellation can roll the deploy of a container back. During a rollback, the predecessors are the ones that start.
+fn is_cancellable(member: &Member, members: &[Member]) -> bool {
+    member.is_from_api
+        && !member.generation.order.is_move()
+        && !has_used_data(member, members)
+        && members.iter().all(|own| own.place != Place::Failed)
+}
+
 /// A generation that has been rolled back.
 struct Failure {
     generation: u64,
@@ -86,12 +102,15 @@ pub(crate) struct Driver<'a> {
     verdicts: BTreeMap<ContainerIdBuf, Verdict>,
     failure: Option<Failure>,
     pub(crate) observer: Option<Observer<'a>>,
+    /// Rolls a deploy of the service API back.
+    pub(crate) cancellation: Arc<Cancellation>,
 }
 
 impl<'a> Driver<'a> {
     /// Waits until no other task of any node changes the service.
     pub(crate) async fn lock(inventories: &'a Inventories, service: ServiceId) -> Result<Self> {
         let site = &*inventories.site;
+        let cancellation = site.cancellation(&service);
         let lease = site.lock(ClusterLock::Service(service.clone())).await?;
         Ok(Self {
             inventories,
@@ -103,6 +122,7 @@ impl<'a> Driver<'a> {
             verdicts: BTreeMap::new(),
             failure: None,
             observer: None,
+            cancellation,
         })
     }
 
@@ -245,6 +265,7 @@ impl<'a> Driver<'a> {
             let earlier_failure = failing_since.take();
             let since = earlier_failure.unwrap_or_else(Instant::now);
             self.fail_lost_move(&mut members, since);
+            self.fail_cancelled(&members);
             let verdicts = &self.verdicts.clone();
             let situation = Situation {
                 members: &members,
@@ -261,7 +282,7 @@ impl<'a> Driver<'a> {
             }
             if !is_monitored && let watched @ [_, ..] = &*situation.monitored(step) {
                 is_monitored = true;
-                if let Err(crash) = monitor::watch(self.site, watched).await
+                if let Err(crash) = self.monitor(watched, &members).await
                     && let Some(member) = find_current(&members, &crash.key)
                 {
                     self.verdicts.insert(member.id.clone(), Err(String::new()));
@@ -323,6 +344,40 @@ impl<'a> Driver<'a> {
         }
     }
 
+    /// Same as [`monitor::watch`]. A cancellation counts as a crash.
+    async fn monitor(
+        &self,
+        keys: &[&ContainerKey],
+        members: &[Member],
+    ) -> Result<(), monitor::Crash> {
+        let watch = monitor::watch(self.site, keys);
+        let mut watched = keys.iter().filter_map(|key| find_current(members, key));
+        let Some(first) = watched.find(|own| is_cancellable(own, members)) else {
+            return watch.await;
+        };
+        self.cancellation.run(watch).await.unwrap_or_else(|cause| {
+            let (key, description) = (first.key.clone(), cause.to_owned());
+            Err(monitor::Crash { key, description })
+        })
+    }
+
+    /// Fails a successor after a cancellation, which rolls back its whole generation.
+    fn fail_cancelled(&mut self, members: &[Member]) {
+        let is_successor = |own: &&Member| {
+            own.place == Place::Next && !own.is_lost && is_cancellable(own, members)
+        };
+        let latest = members
+            .iter()
+            .filter(is_successor)
+            .max_by_key(|own| (own.generation.number, own.has_started));
+        if let Some(cause) = self.cancellation.cause().map(str::to_owned)
+            && let Some(next) = latest
+        {
+            self.verdicts.insert(next.id.clone(), Err(cause.clone()));
+            self.note_failure(next, cause, None);
+        }
+    }
+
     /// Fails the successor whose handover cannot continue, because it would otherwise take over by itself later. Returns whether it has.
     ///
     /// A successor stays if it has no predecessor to return to: after a failover, and after a start on data.
@@ -332,10 +387,6 @@ impl<'a> Driver<'a> {
         members: &[Member],
         error: &Error,
     ) -> bool {
-        let has_used_data = |next: &Member| {
-            let has_started = |own: &Member| own.generation == next.generation && own.has_started;
-            next.generation.order == Order::DeployOnData && members.iter().any(has_started)
-        };
         let is_successor =
             |own: &&Member| own.replica == member.replica && own.place == Place::Next;
         let returning = (action == Action::Rename(Place::Next)).then_some(member);
@@ -345,7 +396,7 @@ impl<'a> Driver<'a> {
         let verdict = Err(format!("could not take over: {}", error.message));
         !error.is_unavailable()
             && next.generation.order != Order::Failover
-            && !has_used_data(next)
+            && !has_used_data(next, members)
             && !matches!(self.verdicts.insert(next.id.clone(), verdict), Some(Err(_)))
     }
 
@@ -435,7 +486,17 @@ impl<'a> Driver<'a> {
         match action {
             Action::Launch => {
                 let plan = LaunchPlan::new(self.site, member, situation.members);
-                return plan.send(self.inventories, engine).await.map(Some);
+                let launch = plan.send(self.inventories, engine);
+                // After an interrupted start, it would be unknown whether the container has used its data.
+                if member.generation.order == Order::DeployOnData
+                    || !is_cancellable(member, situation.members)
+                {
+                    return launch.await.map(Some);
+                }
+                let result = self.cancellation.run(launch).await;
+                return result
+                    .unwrap_or_else(|cause| Ok(Err(cause.to_owned())))
+                    .map(Some);
             }
             Action::Rename(place) if member.name == member.name_in(place) => {}
             Action::Rename(place) => {
@@ -480,7 +541,8 @@ impl<'a> Driver<'a> {
                 readiness::describe(engine, member, defect.unwrap_or(Defect::Restarted)).await
             }
         };
-        let hint = if readiness::has_run_out_of_memory(engine, &member.id).await {
+        let exit = readiness::last_exit(engine, &member.id).await;
+        let hint = if exit.is_some_and(|exit| exit.out_of_memory) {
             Some("raise its memory limit, or free memory on its host")
         } else {
             situation

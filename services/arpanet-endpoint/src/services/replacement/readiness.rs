@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_core::application::ServingState;
+use arpanet_core::application::{Exit, ServingState};
 use arpanet_core::health::ContainerHealth;
 use arpanet_core::ingress::IngressPort;
 use arpanet_core::runtime::{Exec, ExecOutput, ExecSpec, LogOptions};
@@ -17,7 +17,7 @@ use super::sockets::{ListListeners, Sockets};
 use crate::docker::{Container, ContainerId, ContainerIdBuf, Settings, Status};
 use crate::error::Result;
 use crate::inventory::Inventories;
-use crate::model::{Defect, Member, UrlClaim, policy};
+use crate::model::{Defect, Member, RunTracker, UrlClaim, policy};
 use crate::services::addresses;
 use crate::services::start::Inspected;
 use crate::transport::{Engine, Nodes, Site, history, peer_requests};
@@ -404,10 +404,12 @@ async fn explain(engine: &Engine, defect: Defect, container: &Container) -> Stri
     let output = container.last_check_output().as_bytes();
     match defect {
         Defect::Unhealthy => format!("{defect}{}", quote(output)),
-        Defect::Restarted | Defect::Restarting(_)
-            if has_run_out_of_memory(engine, container.id()).await =>
-        {
-            Defect::OutOfMemory.to_string()
+        Defect::Restarted | Defect::Restarting(_) | Defect::Exited(_) => {
+            match last_exit(engine, container.id()).await {
+                Some(exit) if exit.out_of_memory => exit.to_string(),
+                Some(exit) if defect == Defect::Restarted => format!("{defect}; it {exit}"),
+                _ => defect.to_string(),
+            }
         }
         _ => defect.to_string(),
     }
@@ -421,15 +423,17 @@ pub(super) async fn describe(engine: &Engine, member: &Member, defect: Defect) -
     format!("{} on {} {cause}{log}", member.replica, engine.name)
 }
 
-/// Whether the last ended run of a container has lacked memory. Only the events show that, because a restart resets `OOMKilled`.
-pub(super) async fn has_run_out_of_memory(engine: &Engine, id: &ContainerId) -> bool {
-    let mut events = history::recent(engine, ["oom", "die"]).await;
-    events.retain(|event| event["Actor"]["ID"] == id.as_str());
-    let mut latest = events
-        .rsplit(|event| event["Action"] == "die")
-        .take(2)
-        .flatten();
-    latest.any(|event| event["Action"] == "oom")
+/// Reads the last exit of a container from the events of its engine. The inventory of its node can still lack that.
+pub(super) async fn last_exit(engine: &Engine, id: &ContainerId) -> Option<Exit> {
+    let (events, mut tracker) = (
+        history::recent(engine, RunTracker::ACTIONS).await,
+        RunTracker::default(),
+    );
+    let own = events
+        .iter()
+        .filter(|event| event["Actor"]["ID"] == id.as_str());
+    own.for_each(|event| tracker.apply(event));
+    tracker.runs.last_exit
 }
 
 /// Returns the output of a check as an addition to a sentence.

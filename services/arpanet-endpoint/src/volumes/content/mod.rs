@@ -94,5 +94,5 @@ fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 
 fn too_deep() -> io::Error {
     let message = format!("it has more than {MAX_DEPTH} levels of directories");
-    io::Error::other(message)
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }

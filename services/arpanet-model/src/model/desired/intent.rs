@@ -46,6 +46,11 @@ pub enum Intent<'a> {
         name_pattern: &'a str,
         numbers: &'a BTreeSet<u32>,
     },
+    /// Makes a revision the current one of a stopped service of `apply`. Its replicas get these numbers, and stay stopped for the same cause.
+    DeployStopped {
+        revision: &'a StoredRevision,
+        numbers: &'a BTreeSet<u32>,
+    },
     /// Gives the current revision these running replicas.
     Scale(&'a BTreeSet<u32>),
     /// Starts or stops all replicas, and withdraws all goals.
@@ -181,6 +186,7 @@ impl Draft {
                 });
                 self.reset_replicas(numbers);
             }
+            Intent::DeployStopped { revision, numbers } => self.deploy_stopped(revision, numbers),
             Intent::Scale(numbers) => self.scale(numbers),
             Intent::SetAll(state) => {
                 self.withdraw(|_| true);
@@ -321,6 +327,17 @@ impl Draft {
         }
         history.insert(0, revision);
         *history = distinct(history);
+    }
+
+    fn deploy_stopped(&mut self, revision: &StoredRevision, numbers: &BTreeSet<u32>) {
+        let first = self.state.numbers().next();
+        let state = first.and_then(|number| self.state.run_state(number));
+        self.push_revision(StoredRevision {
+            generation: self.generation,
+            ..revision.clone()
+        });
+        self.reset_replicas(numbers);
+        self.apply(Intent::SetAll(state.unwrap_or(RunState::Stopped(0))));
     }
 
     fn scale(&mut self, numbers: &BTreeSet<u32>) {

@@ -74,6 +74,11 @@ pub enum RunState {
     Removed,
 }
 
+impl RunState {
+    /// A node has stopped the replica, because its service has exceeded its disk limit. Version 0.1.5 reads this as an ordinary stop.
+    pub const ABOVE_DISK_LIMIT: Self = Self::Stopped(1);
+}
+
 /// The state of a rollout that has not succeeded. The later variant wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -258,6 +263,11 @@ impl DesiredState {
         let is_removed = self.removed_at() > 0 && self.versions.name_pattern.is_empty();
         let (_, state) = self.replicas.get(&number).filter(|_| !is_removed)?;
         Some(*state).filter(|state| *state != RunState::Removed)
+    }
+
+    /// Whether a replica has the state [`RunState::ABOVE_DISK_LIMIT`].
+    pub fn is_above_disk_limit(&self, number: u32) -> bool {
+        self.is_applied() && self.run_state(number) == Some(RunState::ABOVE_DISK_LIMIT)
     }
 
     pub fn should_run(&self, number: u32) -> bool {

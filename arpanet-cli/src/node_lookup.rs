@@ -70,4 +70,19 @@ impl NodeNames {
         let name = self.0.get(&node).cloned();
         name.unwrap_or_else(|| node.to_string())
     }
+
+    /// Replaces each `node 0.2` in a text of the agent with that node's name.
+    pub(crate) fn in_text(&self, text: &str) -> String {
+        let mut parts = text.split("node ");
+        let mut result = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            let rest = part.trim_start_matches(|it: char| it.is_ascii_digit() || it == '.');
+            let address = part[..part.len() - rest.len()].parse().ok();
+            match address.and_then(|address| self.0.get(&address)) {
+                Some(name) => result.extend([name, rest]),
+                None => result.extend(["node ", part]),
+            }
+        }
+        result
+    }
 }

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::context::CommandContext;
 use crate::error_output::usage_error;
-use crate::output::{or_dash, printable, table};
+use crate::output::{or_dash, print_message, printable, table};
 use crate::password::STDIN_ARGUMENT;
 
 const MAX_INPUT_BYTES: u64 = 8 << 10;
@@ -56,7 +56,7 @@ struct AddArgs {
     /// The format of the messages [default: by the URL, or else json]
     #[arg(long, requires = "url", ignore_case = true, value_parser = formats())]
     format: Option<AlertFormat>,
-    /// The receiver's name; an existing receiver with it is replaced [default: its format]
+    /// The receiver's name; an existing one gets the new URL, and keeps the settings that you leave out [default: its format]
     #[arg(long)]
     name: Option<String>,
     /// Send only the cluster's own problems, and those of --project
@@ -123,6 +123,19 @@ async fn add(context: &CommandContext, client: &NodeClient, mut args: AddArgs) -
     }
     for request in &requests {
         added.push(client.add_alert(request).await?);
+    }
+    let services = client
+        .applications()
+        .await
+        .map(|all| all.services)
+        .unwrap_or_default();
+    for project in added.iter().flat_map(|receiver| &receiver.scope.projects) {
+        if !services
+            .iter()
+            .any(|service| service.project.as_ref() == Some(project))
+        {
+            print_message(format!("note: the cluster has no project {project} now"));
+        }
     }
     context.print(&added, |all| {
         format!(

@@ -6,6 +6,7 @@ use arpanet_core::{Error, ErrorKind, Result};
 use clap::Args;
 
 use crate::context::CommandContext;
+use crate::node_lookup::NodeNames;
 use crate::output::table;
 
 #[derive(Debug, Args)]
@@ -34,8 +35,10 @@ pub(crate) async fn run(context: &CommandContext, mut args: WhyArgs) -> Result<(
         from: args.from,
         to,
     };
-    let diagnosis = context.client()?.diagnose(&query).await?;
-    context.print(&diagnosis, render)?;
+    let client = context.client()?;
+    let diagnosis = client.diagnose(&query).await?;
+    let names = NodeNames::fetch(&client).await;
+    context.print(&diagnosis, |diagnosis| render(diagnosis, &names))?;
     if diagnosis.is_reachable {
         return Ok(());
     }
@@ -48,6 +51,7 @@ pub(crate) async fn run(context: &CommandContext, mut args: WhyArgs) -> Result<(
     };
     let step = failed.or(diagnosis.steps.last());
     let reason = step.map_or("the reason is unknown", |step| step.finding.as_str());
+    let reason = names.in_text(reason);
     let error = Error::new(ErrorKind::Unavailable, format!("{verdict}: {reason}"));
     Err(match step.and_then(|step| step.hint.as_deref()) {
         Some(hint) => error.with_hint(hint),
@@ -55,7 +59,7 @@ pub(crate) async fn run(context: &CommandContext, mut args: WhyArgs) -> Result<(
     })
 }
 
-fn render(diagnosis: &Diagnosis) -> String {
+fn render(diagnosis: &Diagnosis, names: &NodeNames) -> String {
     let rows = diagnosis.steps.iter().map(|step| {
         let outcome = match step.outcome {
             StepOutcome::Passes => "ok",
@@ -65,7 +69,7 @@ fn render(diagnosis: &Diagnosis) -> String {
         vec![
             step.stage.to_string(),
             outcome.to_owned(),
-            step.finding.clone(),
+            names.in_text(&step.finding),
         ]
     });
     table(&["STEP", "OUTCOME", "FINDING"], rows)

@@ -66,7 +66,7 @@ pub(crate) async fn report_errors_as_json(response: Response) -> Response {
 
 fn rejection_error(status: StatusCode, reason: String) -> Error {
     let (kind, message) = match status {
-        StatusCode::NOT_FOUND => (ErrorKind::NotFound, "the API does not have this path"),
+        StatusCode::NOT_FOUND => (ErrorKind::NotFound, ErrorReport::UNKNOWN_PATH),
         StatusCode::METHOD_NOT_ALLOWED => (
             ErrorKind::Unsupported,
             "the API does not support this method for this path",

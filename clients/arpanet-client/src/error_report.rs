@@ -21,6 +21,11 @@ pub struct ErrorReport {
     pub hint: Option<String>,
 }
 
+impl ErrorReport {
+    /// The message for a route that the agent does not have, in all its versions.
+    pub const UNKNOWN_PATH: &str = "the API does not have this path";
+}
+
 const DISK_FULL_HINT: &str = "the disk is full: free some space and try again";
 
 impl From<&Error> for ErrorReport {

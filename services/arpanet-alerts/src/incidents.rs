@@ -56,6 +56,8 @@ struct Incident {
     /// Whether it must be reported. That stays so if it ends while the receiver fails.
     is_due: bool,
     is_reported: bool,
+    /// Whether it concerns only drained nodes.
+    is_planned: bool,
     /// The number of times that it has been reported as over.
     returns: u32,
 }
@@ -122,6 +124,11 @@ impl Incidents {
         for key in present.keys().chain(reported.keys()) {
             self.0.entry(key.clone()).or_default();
         }
+        let continuing = present
+            .values()
+            .flatten()
+            .map(|problem| problem.message.clone());
+        let continuing = BTreeSet::from_iter(continuing);
         // An incident that is nearly ready joins the message of another one. Both probably have the same cause.
         let (mut changes, mut is_ready) = (Changes::default(), false);
         for (key, incident) in &mut self.0 {
@@ -145,13 +152,19 @@ impl Incidents {
                 incident.is_due = false;
                 is_ready |= incident.absent >= incident.quiet_time();
                 if incident.absent + QUIET_TIME / 2 >= incident.quiet_time() {
-                    changes.ended.insert(key.clone(), messages.clone());
+                    // An effect that outlasts its cause has become an incident of its own.
+                    let over = messages.iter().filter(|text| !continuing.contains(*text));
+                    changes.ended.insert(key.clone(), over.cloned().collect());
                 }
                 continue;
             }
             let mut affected = incident.problems.iter().flat_map(nodes).peekable();
             let is_planned =
                 affected.peek().is_some() && affected.all(|node| drained.contains(&node));
+            // A node can still be booting at its `undrain`, so the usual delay begins then.
+            if std::mem::replace(&mut incident.is_planned, is_planned) && !is_planned {
+                incident.present = Duration::ZERO;
+            }
             let delay = if is_planned { DRAINED_DELAY } else { DELAY };
             let is_present = incident.absent.is_zero();
             incident.is_due |= is_present && incident.present >= delay;
@@ -314,6 +327,26 @@ pub(crate) mod tests {
             ],
         );
         assert_eq!(simulation.log, ["60 +blog/web", "1800 +node3 +shop/db"]);
+    }
+
+    #[test]
+    fn an_undrained_node_has_a_minute_to_return() {
+        let mut simulation = Simulation::default();
+        simulation.drained.insert("0.3".parse().unwrap());
+        simulation.run(100, &[dead_node()]).drained.clear();
+        assert_eq!(simulation.run(100, &[dead_node()]).log, ["161 +node3"]);
+    }
+
+    #[test]
+    fn an_effect_that_outlasts_its_cause_is_not_reported_as_over() {
+        let (mut simulation, database) = (Simulation::default(), service("shop/db", "0.3"));
+        simulation
+            .run(100, &[dead_node(), database.clone()])
+            .run(100, &[database]);
+        assert_eq!(
+            simulation.log,
+            ["60 +node3 +shop/db", "130 +shop/db -node3"]
+        );
     }
 
     #[test]

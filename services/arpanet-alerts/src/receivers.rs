@@ -62,15 +62,21 @@ impl Alerts {
         }))
     }
 
-    /// Adds a receiver, or replaces the one with its name. Without a name, it replaces the one with its URL.
+    /// Adds a receiver, or changes the one with its name, or without a name the one with its URL.
+    ///
+    /// A changed receiver keeps its format and its scope, unless the request has others.
     pub async fn add(&self, request: &NewReceiver) -> Result<Receiver> {
-        let webhook = Webhook::new(request)?;
+        let mut webhook = Webhook::new(request, None)?;
         self.secrets.sync().await;
         let all = self.webhooks();
-        let same = all
-            .iter()
-            .find(|(_, other)| other.url == webhook.url)
-            .map(|(name, _)| name.clone());
+        let same = match &request.name {
+            Some(name) => all.get_key_value(name),
+            None => all.iter().find(|(_, other)| other.url == webhook.url),
+        };
+        if let Some((_, earlier)) = same {
+            webhook = Webhook::new(request, Some(earlier))?;
+        }
+        let same = same.map(|(name, _)| name.clone());
         let numbered = (2..).map(|number| format!("{}-{number}", webhook.format));
         let free = [webhook.format.to_string()]
             .into_iter()

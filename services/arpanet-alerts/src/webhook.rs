@@ -42,16 +42,16 @@ pub(crate) struct Answer {
     pub(crate) retry_after: Duration,
 }
 
-fn guess_format(url: &Url, host: &str) -> AlertFormat {
+fn guess_format(url: &Url, host: &str) -> Option<AlertFormat> {
     let is_below = |domain: &str| host == domain || host.ends_with(&format!(".{domain}"));
     let id = url.path().rsplit_once("/hooks/").map(|(_, id)| id);
-    match () {
+    Some(match () {
         () if is_below("slack.com") => AlertFormat::Slack,
         () if is_below("discord.com") || is_below("discordapp.com") => AlertFormat::Discord,
         () if host.starts_with("ntfy.") => AlertFormat::Ntfy,
         () if id.is_some_and(|id| id.len() == MATTERMOST_ID_BYTES) => AlertFormat::Mattermost,
-        () => AlertFormat::Json,
-    }
+        () => return None,
+    })
 }
 
 async fn client() -> Result<Client> {
@@ -76,7 +76,8 @@ fn without_url(error: reqwest::Error) -> Error {
 }
 
 impl Webhook {
-    pub(crate) fn new(request: &NewReceiver) -> Result<Self> {
+    /// `earlier` is the receiver that the request changes. It has the defaults for the format and the scope.
+    pub(crate) fn new(request: &NewReceiver, earlier: Option<&Self>) -> Result<Self> {
         let text = request.url.trim();
         let url = Url::parse(text)
             .ok()
@@ -86,9 +87,22 @@ impl Webhook {
         let url = url.ok_or_else(|| {
             invalid(
                 "the receiver's address is not a URL",
-                "use one with https:// or http://, without spaces, and of at most 2,000 characters",
+                "use one with https:// or http://, without spaces, and of at most 2,000 characters; percent-encode a password, as in %2F for a slash",
             )
         })?;
+        // A slash in a password ends the host, so that a part of the password would be shown and resolved as the host.
+        if url.port().is_some()
+            && url.username().is_empty()
+            && text
+                .split('?')
+                .next()
+                .is_some_and(|start| start.contains('@'))
+        {
+            return Err(invalid(
+                "the receiver's URL has an @ after its host",
+                "percent-encode it as %40, or a password's slash as %2F and its # as %23",
+            ));
+        }
         let (host, mut scope) = (
             url.host_str().unwrap_or_default().to_owned(),
             request.scope.clone(),
@@ -110,7 +124,18 @@ impl Webhook {
                 ));
             }
         }
-        let format = request.format.unwrap_or_else(|| guess_format(&url, &host));
+        let format = (request.format.or_else(|| guess_format(&url, &host)))
+            .or(earlier.map(|earlier| earlier.format))
+            .unwrap_or(AlertFormat::Json);
+        if format == AlertFormat::Ntfy && url.path() == "/" {
+            return Err(invalid(
+                "the URL of ntfy has no topic",
+                "append one, as in https://ntfy.sh/TOPIC",
+            ));
+        }
+        if scope == AlertScope::default() && format != AlertFormat::Heartbeat {
+            scope = earlier.map_or(scope, |earlier| earlier.scope.clone());
+        }
         if format == AlertFormat::Heartbeat && scope != AlertScope::default() {
             return Err(invalid(
                 "a heartbeat does not depend on problems, so it has no scope",
@@ -176,9 +201,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_new_url_keeps_the_format_and_the_scope() {
+        let mut request = NewReceiver::new("https://chat.lan/old");
+        (request.format, request.scope.cluster) = (Some(AlertFormat::Slack), true);
+        let earlier = Webhook::new(&request, None).unwrap();
+        let new = Webhook::new(&NewReceiver::new("https://chat.lan/new"), Some(&earlier)).unwrap();
+        assert_eq!((new.format, new.scope), (AlertFormat::Slack, request.scope));
+    }
+
+    #[test]
     fn the_url_selects_the_format() {
         let format = |url: &str| {
-            Webhook::new(&NewReceiver::new(url)).map(|webhook| webhook.format.to_string())
+            Webhook::new(&NewReceiver::new(url), None).map(|webhook| webhook.format.to_string())
         };
         for (url, expected) in [
             (" https://hooks.slack.com/services/T/B/X\r\n", "slack"),
@@ -197,6 +231,8 @@ mod tests {
             "ntfy.sh/Pears",
             "mailto:Pears@example.com",
             "https://a/Pears https://b",
+            "https://me:12/Pears@host/topic",
+            "https://me:Pears@ntfy.sh",
         ] {
             assert!(
                 !format(url)

@@ -43,15 +43,29 @@ pub(super) async fn find(
             .is_some_and(|endpoint| Some(endpoint.ip().to_canonical()) == connection.host_ip)
     };
     let by_name = dead.clone().find(|node| node.name == name);
-    let found = by_name.or_else(|| dead.find(has_ip).filter(|_| args.name.is_none()));
+    let by_ip = dead.find(has_ip);
+    let found = by_name.or(by_ip.filter(|_| args.name.is_none()));
     let host = connection.host();
     match (found, args.replace) {
         (None, false) => Ok(None),
-        (None, true) => Err(Error::new(
-            ErrorKind::NotFound,
-            format!("no node that is down has the name {name}, or the IP address of {host}"),
-        )
-        .with_hint("name the node that the host replaces with --name, or leave --replace out")),
+        (None, true) => {
+            let (more, hint) = match by_ip {
+                Some(node) => (
+                    String::new(),
+                    format!(
+                        "{0} has the IP address of {host}; to replace it, use --name {0}",
+                        node.name
+                    ),
+                ),
+                None => (
+                    format!(", or the IP address of {host}"),
+                    "name the node that the host replaces with --name, or leave --replace out"
+                        .to_owned(),
+                ),
+            };
+            let message = format!("no node that is down has the name {name}{more}");
+            Err(Error::new(ErrorKind::NotFound, message).with_hint(hint))
+        }
         (Some(ListedNode { name, .. }), false) => {
             let shared = if by_name.is_some() {
                 "name"

@@ -15,7 +15,8 @@ impl NodeClient {
         self.get("/v1/alerts").await
     }
 
-    /// Adds a receiver. It replaces one with the same name, or without a name one with the same URL.
+    /// Adds a receiver. It changes one with the same name, or without a name one with the same URL,
+    /// which keeps its format and its scope unless the request has others.
     pub async fn add_alert(&self, receiver: &NewReceiver) -> Result<Receiver> {
         self.post("/v1/alerts", receiver).await
     }

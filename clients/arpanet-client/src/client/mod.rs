@@ -348,6 +348,10 @@ impl NodeClient {
         }
         let body = response.bytes().await.unwrap_or_default();
         Err(match serde_json::from_slice::<ErrorReport>(&body) {
+            Ok(report) if report.message == ErrorReport::UNKNOWN_PATH => Error::from(report)
+                .with_hint(
+                    "the agent of this host probably has an earlier version: run arpanet2 upgrade",
+                ),
             Ok(report) => report.into(),
             Err(_) => Error::new(ErrorKind::Internal, format!("the agent returned {status}"))
                 .with_hint(VERSION_HINT),

@@ -103,9 +103,10 @@ pub(super) fn of_members(state: &ClusterState) -> Vec<Problem> {
         } else if let Some(problem) = of_lost_relay(state, address) {
             problem
         } else {
-            let hint = format!(
-                "check its host, agent and firewall; if the host is lost for good, run `arpanet2 forget {}` on a server", node.name
-            );
+            let hint = match node.drained {
+                true => format!("it is drained; when its host is back, run `arpanet2 undrain {0}`, or if it is lost for good, `arpanet2 forget {0}` on a server", node.name),
+                false => format!("check its host, agent and firewall; if the host is lost for good, run `arpanet2 forget {}` on a server", node.name),
+            };
             let problem = Problem::new(ProblemKind::NodesDown, Failure, format!("node {name} is down"), hint);
             problem.detail(last_seen(state, address)).about(with_containers(state, address))
         });

@@ -33,7 +33,7 @@ fn of_rollback(state: &ClusterState, project: &str, changed: &BTreeSet<String>) 
             format!(
                 "Its compose file still has the rejected version of {names}, unless you have corrected it."
             ),
-            "correct the file or the code, and then run `docker compose up -d`",
+            "correct the file or the code, and then run `docker --context arpanet2 compose up -d`",
         ),
     };
     let message = format!("project {project} was rolled back");
@@ -61,7 +61,7 @@ pub(super) fn of_outdated(state: &ClusterState, service: &ApplicationService) ->
     let count = BTreeSet::from_iter(replicas.map(|container| &container.name)).len();
     let hint = match service.is_applied {
         true => "apply the service again; the cluster replaces only replicas without data, and needs a majority of the nodes for that".to_owned(),
-        false => format!("`arpanet2 scale {name} {count}` gives all replicas the current revision, and `docker compose up -d` gives them that of the compose file"),
+        false => format!("`arpanet2 scale {name} {count}` gives all replicas the current revision, and `docker --context arpanet2 compose up -d` gives them that of the compose file"),
     };
     let message = format!("service {name} does not run its current revision");
     let detail = format!("Another revision runs in {}.", abbreviate(names, ", "));
@@ -80,7 +80,7 @@ pub(super) fn of_overruled(state: &ClusterState, service: &ApplicationService) -
     let hint = match service.is_applied {
         true => "apply the version that should run, even if it runs already".to_owned(),
         false => format!(
-            "deploy the version that should run: `docker compose up --force-recreate {}`",
+            "deploy the version that should run: `docker --context arpanet2 compose up --force-recreate {}`",
             service.short_name()
         ),
     };
@@ -100,7 +100,7 @@ pub(super) fn of_file_sources(
     let message = format!("the replicas of {name} copy their files from {hosts}");
     let detail = "A change of a file on one host reaches only some replicas.".to_owned();
     let hint = format!(
-        "run `docker compose up -d --force-recreate {}` on the host that has the right files",
+        "run `docker --context arpanet2 compose up -d --force-recreate {}` on the host that has the right files",
         service.short_name()
     );
     let problem = Problem::new(ProblemKind::FileSources, Warning, message, hint).detail(detail);

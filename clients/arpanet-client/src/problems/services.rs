@@ -153,7 +153,7 @@ fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Probl
         ),
         DeployKind::Deploy if is_interrupted(service) => (
             format!("{stuck}, because its `up` was interrupted or has failed"),
-            "run `docker compose up` again, or `arpanet2 rollback` with the service to keep the earlier version; after `docker compose create`, run `docker compose start`",
+            "run `docker --context arpanet2 compose up` again, or `arpanet2 rollback` with the service to keep the earlier version; after `docker compose create`, run `docker --context arpanet2 compose start`",
         ),
         DeployKind::Deploy => (
             stuck,
@@ -223,7 +223,7 @@ fn of_application(
         if service.is_applied {
             "apply"
         } else {
-            "docker compose up"
+            "docker --context arpanet2 compose up"
         },
     );
     if let Some(first) = failed
@@ -236,7 +236,7 @@ fn of_application(
             Some(Cause::Disconnected) if service.is_applied => format!("remove it with `{docker} rm -f {name}`, and apply the service again"),
             Some(Cause::Disconnected) => "create it again, as `docker compose up` does".to_owned(),
             Some(Cause::StoppedOutside) => format!("start it with `{docker} start {name}`, or confirm the stop with `{docker} stop {name}`"),
-            Some(Cause::Interrupted) if is_interrupted(service) => "its `up` was interrupted, or was to create it only; run `docker compose up`".to_owned(),
+            Some(Cause::Interrupted) if is_interrupted(service) => "its `up` was interrupted, or was to create it only; run `docker --context arpanet2 compose up`".to_owned(),
             Some(Cause::NotSpread) => format!("correct the cause, and run `{deploy}` again; the label arpanet.node can exclude that node"),
             Some(Cause::Unhealthy) => format!("`arpanet2 ps --cluster` shows the result of its check, and `{docker} logs {name}` its log"),
             _ if first.last_exit.is_some_and(|exit| exit.out_of_memory) => "raise its memory limit, or free memory on its host".to_owned(),
@@ -251,7 +251,7 @@ fn of_application(
             true => {
                 "apply the service again; the cluster does that itself only if the replica had no data, and needs a majority of the nodes"
             }
-            false => "`docker compose up` creates it again",
+            false => "`docker --context arpanet2 compose up` creates it again",
         };
         hints.push(format!(
             "{creation}; `docker --context arpanet2 rm {name}` gives it up"
@@ -275,7 +275,7 @@ fn of_application(
     } else if let Some(ServiceContainer { name, .. }) = vanished.first() {
         let creation = match service.project {
             Some(_) if service.is_applied => "apply the service again, stop the container",
-            Some(_) => "create it again with `docker compose create`",
+            Some(_) => "create it again with `docker --context arpanet2 compose create`",
             None => "create it again",
         };
         hints.push(format!(

@@ -72,11 +72,13 @@ impl GossipEngine {
         if node != self.local_node {
             self.check_can_admit("remove other nodes")?;
             if self.is_alive(node) && self.reported_members.contains_key(&node) {
-                return Err(
-                    Error::new(ErrorKind::Conflict, format!("node {node} is alive")).with_hint(
-                        "run arpanet2 reset on that node, or stop it first with arpanet2 stop",
-                    ),
-                );
+                return Err(Error::new(
+                    ErrorKind::Conflict,
+                    format!("node {} ({node}) is alive", entry.name),
+                )
+                .with_hint(
+                    "run arpanet2 reset on that node, or stop it first with arpanet2 stop",
+                ));
             }
         }
         let entries = self.roster.remove(node, &self.signing_key);

@@ -94,7 +94,7 @@ fn predicts_whether_packets_arrive() {
     lab.power_off("node2");
     let report = || lab.try_arpanet2("node1", "why red1 10.1.0.12");
     wait_for("the failure of node2", report, |report| {
-        report.code == Some(1) && report.err.contains("node 0.2 is unreachable")
+        report.code == Some(1) && report.err.contains("node2 is unreachable")
     });
 }
 

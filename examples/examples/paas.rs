@@ -1,6 +1,9 @@
 //! The PaaS on three simulated hosts. It deploys and updates an app, rolls a broken version back, and survives the loss of a host.
 
+use std::sync::Arc;
+
 use arpanet_core::Result;
+use arpanet_core::mock::MockBackups;
 use arpanet_testkit::simulation::{SimulatedCluster, TestImage};
 use examples::paas::{App, Paas};
 
@@ -16,6 +19,8 @@ async fn main() -> Result<()> {
     let paas = Paas {
         deployments: cluster.deployments("0.1"),
         cluster: cluster.api("0.1"),
+        // The simulation makes no backups.
+        backups: Arc::new(MockBackups::new()),
         urls: "https://*.example.com".to_owned(),
     };
     paas.install("tiny-paas", "secret").await?;
@@ -23,10 +28,7 @@ async fn main() -> Result<()> {
         let app = App {
             image: (*image).to_owned(),
             replicas: 3,
-            env: [].into(),
-            worker: None,
-            migration: None,
-            database: None,
+            ..App::default()
         };
         match paas.deploy(&"shop".parse()?, &app).await {
             Ok(_) => println!("{image} is deployed"),

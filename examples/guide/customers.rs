@@ -8,7 +8,8 @@ pub async fn release(api: &dyn Deployments, customer: &str, archive: ImageArchiv
     api.upload_image(&image, archive).await?;
     let web = ServiceSpec::new(format!("{customer}/web"), ContainerSpec::image(image));
     let url = format!("https://{customer}.example.com");
-    let web = web.untrusted(true).url(url).url_port(8080);
+    let web = web.untrusted(true).disk_bytes(1 << 30);
+    let web = web.url(url).url_port(8080);
 
     // The image's entrypoint would get the command as its arguments, and could ignore them.
     let mut migration = CommandRequest::new(&web, ["/app", "migrate"]);

@@ -56,3 +56,5 @@ async fn deploy(deployments: &dyn Deployments, image: &str, replicas: u32) -> Re
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod unit_tests;

@@ -3,7 +3,8 @@
 use std::io;
 
 use arpanet_client::NodeClient;
-use arpanet_core::deployment::ServiceSpec;
+use arpanet_core::backup::{Backup, RestoreRequest};
+use arpanet_core::deployment::{ServiceSpec, UploadRequest};
 use arpanet_core::runtime::{ExecInput, ExecOutput, LogOptions};
 use arpanet_core::{Error, ErrorKind, Result, ServiceName};
 use axum::body::{Body, Bytes};
@@ -36,6 +37,7 @@ async fn run(args: &[&str]) -> Result<()> {
     let paas = Paas {
         deployments: agent.deployments(),
         cluster: agent.api(),
+        backups: agent.backups(),
         urls,
     };
     match args {
@@ -48,7 +50,9 @@ async fn run(args: &[&str]) -> Result<()> {
 async fn serve(paas: Paas, token: String) -> io::Result<()> {
     let routes = Router::new()
         .route("/apps", get(list))
-        .route("/apps/{name}", put(deploy).delete(remove))
+        .route("/apps/{name}", get(status).put(deploy).delete(remove))
+        .route("/apps/{name}/backups", get(backups).post(back_up))
+        .route("/apps/{name}/backups/{id}/restore", post(restore))
         .route("/apps/{name}/image", put(upload))
         .route("/apps/{name}/build", post(build))
         .route("/apps/{name}/rollback", post(rollback))
@@ -67,6 +71,7 @@ async fn authenticate(State(expected): State<String>, request: Request, next: Ne
 }
 
 type Name = Path<ServiceName>;
+type Part = Path<(ServiceName, String)>;
 type Reply<T> = Result<T, Failure>;
 
 async fn list(State(paas): State<Paas>) -> Reply<Json<Vec<String>>> {
@@ -75,6 +80,30 @@ async fn list(State(paas): State<Paas>) -> Reply<Json<Vec<String>>> {
 
 async fn deploy(State(paas): State<Paas>, name: Name, Json(app): Json<App>) -> Reply<String> {
     Ok(paas.deploy(&name, &app).await?)
+}
+
+async fn status(State(paas): State<Paas>, name: Name) -> Reply<String> {
+    Ok(paas.status(&name).await?)
+}
+
+async fn backups(State(paas): State<Paas>, name: Name) -> Reply<String> {
+    let (database, all) = (
+        format!("{}/db", project(&name)?),
+        paas.backups.list().await?,
+    );
+    let own = all.services.iter().filter(|it| it.name == database);
+    let line = |backup: &Backup| format!("{} {}\n", backup.id, backup.time);
+    Ok(own.flat_map(|it| &it.backups).map(line).collect())
+}
+
+async fn back_up(State(paas): State<Paas>, name: Name) -> Reply<String> {
+    let database = format!("{}/db", project(&name)?);
+    Ok(paas.backups.create(&database).await?.id + "\n")
+}
+
+async fn restore(State(paas): State<Paas>, Path((name, id)): Part) -> Reply<()> {
+    let request = RestoreRequest::new(format!("{}/db", project(&name)?)).backup(id);
+    Ok(paas.backups.restore(&request).await.map(drop)?)
 }
 
 async fn remove(State(paas): State<Paas>, name: Name) -> Reply<()> {
@@ -87,20 +116,15 @@ async fn rollback(State(paas): State<Paas>, name: Name) -> Reply<()> {
 
 /// Returns the name of an app's image. No other app can use an image with that name.
 fn image_of(name: &ServiceName) -> Result<String> {
-    Ok(format!(
-        "{}.{}/app",
-        project(name)?,
-        ServiceSpec::PROJECT_DOMAIN
-    ))
+    let (project, domain) = (project(name)?, ServiceSpec::PROJECT_DOMAIN);
+    Ok(format!("{project}.{domain}/app"))
 }
 
 async fn upload(State(paas): State<Paas>, name: Name, archive: Body) -> Reply<String> {
     let archive = archive.into_data_stream().map_err(io::Error::other).boxed();
-    Ok(paas
-        .deployments
-        .upload_image(&image_of(&name)?, archive)
-        .await?
-        + "\n")
+    let request = UploadRequest::new(image_of(&name)?).auto_remove(true);
+    let id = paas.deployments.upload_image_with(&request, archive);
+    Ok(id.await? + "\n")
 }
 
 /// Builds a tar archive with a Dockerfile. A build is not confined, and can start from any image, so it must be one that you trust.
@@ -112,10 +136,8 @@ async fn build(name: Name, context: Body) -> Reply<()> {
         .forcerm(true);
     let context = bollard::body_try_stream(context.into_data_stream().map_err(io::Error::other));
     let steps = docker.build_image(options.build(), None, Some(context));
-    Ok(steps
-        .try_for_each(async |_| Ok(()))
-        .await
-        .map_err(failure)?)
+    let result = steps.try_for_each(async |_| Ok(())).await;
+    Ok(result.map_err(failure)?)
 }
 
 /// Passes the body to a shell, and streams its output.
@@ -131,15 +153,9 @@ async fn console(State(paas): State<Paas>, name: Name, script: Bytes) -> Reply<B
     })))
 }
 
-async fn logs(
-    State(paas): State<Paas>,
-    Path((name, service)): Path<(ServiceName, String)>,
-) -> Reply<Body> {
-    let service = format!("{}/{service}", project(&name)?);
-    let lines = paas
-        .deployments
-        .logs(&service, LogOptions::all().tail(100))
-        .await?;
+async fn logs(State(paas): State<Paas>, Path((name, role)): Part) -> Reply<Body> {
+    let (service, options) = (format!("{}/{role}", project(&name)?), LogOptions::all());
+    let lines = paas.deployments.logs(&service, options.tail(100)).await?;
     Ok(Body::from_stream(lines.map_ok(|line| format!("{line}\n"))))
 }
 
@@ -168,9 +184,5 @@ fn failure(cause: impl std::error::Error + Send + Sync + 'static) -> Error {
 
 fn describe(error: &Error) -> String {
     let hint = error.hint().map(|hint| format!("hint: {hint}\n"));
-    format!(
-        "error: {}\n{}",
-        error.message_with_causes(),
-        hint.unwrap_or_default()
-    )
+    format!("error: {}\n", error.message_with_causes()) + &hint.unwrap_or_default()
 }

@@ -38,8 +38,9 @@ fn check_page(page: &str, language: &str, programs: &[(&str, usize)]) {
 #[test]
 fn the_rust_guide_shows_the_tested_programs() {
     let programs = [
-        ("guide/deploy/main.rs", 60),
+        ("guide/deploy/main.rs", 62),
         ("guide/deploy/tests.rs", 30),
+        ("guide/deploy/unit_tests.rs", 15),
         ("guide/customers.rs", 30),
         ("guide/node.rs", 10),
     ];

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use arpanet_core::deployment::Operation;
-use arpanet_core::mock::{MockClusterApi, MockDeployments};
+use arpanet_core::mock::{MockBackups, MockClusterApi, MockDeployments};
 use arpanet_core::runtime::{ExecInput, ExecOutput};
 use arpanet_core::{ErrorKind, ServiceName};
 use arpanet_testkit::simulation::{SimulatedCluster, TestImage, image_archive};
@@ -26,6 +26,7 @@ fn paas_on(cluster: &SimulatedCluster, host: impl ToString) -> Paas {
     Paas {
         deployments: cluster.deployments(host),
         cluster: cluster.api(host),
+        backups: Arc::new(MockBackups::new()),
         urls: "https://*.example.com".to_owned(),
     }
 }
@@ -76,6 +77,48 @@ async fn each_customer_has_a_url_and_no_customer_reaches_another() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_customer_can_have_any_domain_but_those_of_other_apps() {
+    let (cluster, paas) = start().await;
+    let with_domain = |domain: &str| App {
+        domains: vec![domain.to_owned()],
+        ..app("app:1")
+    };
+    paas.deploy(&name("shop"), &with_domain("Shop.example"))
+        .await
+        .unwrap();
+    assert!(served_urls(&cluster, "0.1").contains(&"https://shop.example".to_owned()));
+    for domain in [
+        "shop.example",
+        "wiki.Example.com.",
+        "paas.example.com/apps",
+        "*.example",
+    ] {
+        assert!(
+            paas.deploy(&name("blog"), &with_domain(domain))
+                .await
+                .is_err(),
+            "{domain}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_customer_learns_why_its_containers_have_ended() {
+    let (cluster, paas) = start().await;
+    paas.deploy(&name("shop"), &app("app:1")).await.unwrap();
+    cluster.run_out_of_memory("shop-web-1");
+    cluster.write("shop-worker-1", "/tmp/report", 2 << 30);
+    cluster.settle().await;
+    let status = paas.status(&name("shop")).await.unwrap();
+    for text in [
+        "shop-web-1 is running; it has run out of memory; restarts: 1",
+        "its disk limit of 1.0G",
+    ] {
+        assert!(status.contains(text), "{status}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_rollback_returns_the_web_service_and_the_worker() {
     let (_cluster, paas) = start().await;
     for image in ["app:1", "app:2"] {
@@ -103,7 +146,14 @@ async fn a_rollback_returns_the_web_service_and_the_worker() {
 
 #[tokio::test(start_paused = true)]
 async fn an_uploaded_image_belongs_to_its_app_and_ends_with_it() {
-    let (_cluster, paas) = start().await;
+    let (_cluster, mut paas) = start().await;
+    let mut backups = MockBackups::new();
+    backups
+        .expect_remove()
+        .withf(|service| service == "shop/db")
+        .once()
+        .returning(|_| Ok(()));
+    paas.backups = Arc::new(backups);
     let image = "shop.apps.internal/app";
     paas.deployments
         .upload_image(image, image_archive(1))
@@ -157,6 +207,7 @@ async fn a_failed_migration_prevents_the_update() {
     let paas = Paas {
         deployments: Arc::new(deployments),
         cluster: Arc::new(cluster),
+        backups: Arc::new(MockBackups::new()),
         urls: "https://*.example.com".to_owned(),
     };
     let app = App {

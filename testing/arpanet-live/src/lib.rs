@@ -6,7 +6,7 @@
 use proc_macro::{Ident, TokenStream, TokenTree};
 
 /// CONTRIBUTING.md describes each of these.
-const NAMES: [&str; 20] = [
+const NAMES: [&str; 21] = [
     "root",
     "docker",
     "current-docker",
@@ -15,6 +15,7 @@ const NAMES: [&str; 20] = [
     "clients",
     "conda",
     "python",
+    "typescript",
     "browser",
     "systemd",
     "previous",

@@ -85,7 +85,8 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// - [`Exhausted`](crate::ErrorKind::Exhausted) if the disks of the nodes that fit are full
     /// - [`NotFound`](crate::ErrorKind::NotFound) for a missing image or network, and the other errors of a [pull](crate::Runtime::pull)
     /// - [`Conflict`](crate::ErrorKind::Conflict) if no node fits, or the spec needs [`confirm_data`](ApplyRequest::confirm_data)
-    /// - [`RolledBack`](crate::ErrorKind::RolledBack) if a new replica does not become ready, or after a [`cancel`](Self::cancel). The message has the reason and the log.
+    /// - [`RolledBack`](crate::ErrorKind::RolledBack) if a new replica does not become ready. The message has the reason and the log.
+    ///   A [cancelled](Self::cancel) deploy has this kind, too.
     /// - [`NotReady`](crate::ErrorKind::NotReady) for the same, if the replica has already started on its data, or was not new
     /// - [`Unavailable`](crate::ErrorKind::Unavailable) if the data of the service is on an unreachable node, or a node fails meanwhile
     async fn apply_with(&self, request: &ApplyRequest) -> Result<Operation<ApplyEvent, Applied>>;

@@ -26,7 +26,8 @@ pub(super) fn clean_up(value: &mut Value) {
                 );
             }
             object.retain(|key, value| match key.as_str() {
-                "default" => value.is_boolean() || value.is_number(),
+                // `openapi-typescript` would require each field that has a default. Descriptions state those other than zero and false.
+                "default" => false,
                 "format" => !value.as_str().is_some_and(|name| name.starts_with("uint")),
                 _ => true,
             });

@@ -78,6 +78,7 @@ impl RunTracker {
             "oom" if runs.has_exited() => runs
                 .last_exit
                 .iter_mut()
+                .filter(|exit| exit.time <= time)
                 .for_each(|exit| exit.out_of_memory = exit.code != 0),
             "oom" => self.memory_kill = Some(time),
             // A stop begins with another signal than `docker kill`.

@@ -38,7 +38,7 @@ mod load;
 mod local_projects;
 mod manual;
 mod ports;
-mod project;
+pub(crate) mod project;
 mod proxies;
 mod prunes;
 mod relays;

@@ -18,7 +18,7 @@ pub(super) enum Compose {
 }
 
 /// Returns a program that `.ci/conda` has installed.
-pub(super) fn conda_program(name: &str) -> PathBuf {
+pub(crate) fn conda_program(name: &str) -> PathBuf {
     let directory = std::env::var("ARPANET_CONDA").expect("ARPANET_CONDA; see .ci/conda");
     Path::new(&directory).join("bin").join(name)
 }

@@ -1,8 +1,8 @@
 //! The commands and programs of docs/guides/use-the-api.md.
 
-use super::{REPOSITORY, python_programs, scenario, shell_blocks, spawn};
+use super::{REPOSITORY, create_web_images, python_programs, scenario, shell_blocks, spawn};
 use crate::endpoint_clients::https::import_caddy;
-use crate::test_lab::assert_contains;
+use crate::test_lab::{TestLab, assert_contains};
 use crate::waiting::{TIMEOUT, wait_for_text, wait_for_within};
 
 const PAGE: &str = include_str!("../../../../../docs/guides/use-the-api.md");
@@ -58,9 +58,8 @@ fn curl_and_python_deploy_without_a_failed_request() {
         ],
     );
 
-    run(&shell_blocks(PAGE, "generate"));
     run(&[&format!("cp {REPOSITORY}/examples/python/*.py .")]);
-    assert_contains(&run(&["python nodes.py"]), &["node1", "node3"]);
+    run(&shell_blocks(PAGE, "generate"));
     spawn(
         &lab,
         "node1",
@@ -75,4 +74,44 @@ fn curl_and_python_deploy_without_a_failed_request() {
     let follow = format!("{setup}{}", shell_blocks(PAGE, "events")[0].trim_end());
     spawn(&lab, "node1", &follow, "/run/curl.log");
     wait_for_text("event: synced", || lab.run("node1", "cat /run/curl.log"));
+}
+
+#[arpanet_live::needs(docker, python, typescript)]
+#[test]
+fn generated_clients_report_a_failed_deploy() {
+    let (lab, directory) = (TestLab::start_with_docker(1), tempfile::tempdir().unwrap());
+    create_web_images(&lab);
+    lab.create_cluster();
+    wait_for_text("node1", || {
+        lab.try_docker("node1", "--context arpanet2 info").out
+    });
+    let setup = format!(
+        "set -e; cd {}; PATH={}:$PATH\n{}",
+        directory.path().display(),
+        python_programs().display(),
+        shell_blocks(PAGE, "setup")[0],
+    );
+    // The hosts reach no registry.
+    let packages = format!(
+        "ln -sfn {} node_modules",
+        std::env::var("ARPANET_TYPESCRIPT").unwrap()
+    );
+    let typescript = shell_blocks(PAGE, "typescript")[0].replace("npm ci", &packages);
+    let copy =
+        format!("cp {REPOSITORY}/examples/python/*.py {REPOSITORY}/examples/typescript/*.*s* .");
+    let python = shell_blocks(PAGE, "generate")[0];
+    lab.shell("node1", &format!("{setup}{copy}\n{python}{typescript}"));
+
+    for program in ["python generated.py", "node deploy.js"] {
+        let deploy = |image: &str| {
+            lab.try_run_args("node1", &["sh", "-c", &format!("{setup}{program} {image}")])
+        };
+        assert_eq!(deploy("nginx:1").out, "1 running");
+        let failed = deploy("nginx:broken");
+        assert_eq!(failed.code, Some(1));
+        assert_contains(
+            &failed.err,
+            &["status 422: ", "was rolled back", "no DATABASE_URL"],
+        );
+    }
 }

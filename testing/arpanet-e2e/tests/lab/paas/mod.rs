@@ -2,6 +2,7 @@
 
 mod api_guide;
 mod conformance;
+mod customers;
 mod engines;
 mod everyday_calls;
 mod rust_guide;

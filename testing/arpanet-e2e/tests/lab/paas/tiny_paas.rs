@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::scenario::start_cluster;
 use super::{REPOSITORY, example, spawn};
 use crate::endpoint_clients::https::import_caddy;
+use crate::endpoint_clients::project::conda_program;
 use crate::test_lab::{DOCKER, TestLab, assert_contains};
 use crate::waiting::{wait_for, wait_for_eq, wait_for_text, wait_for_within};
 
@@ -37,8 +38,9 @@ fn call(lab: &TestLab, host: &str, path: &str, options: &str) -> String {
 }
 
 fn deploy(lab: &TestLab, host: &str, customer: &str) -> String {
-    let edits =
-        format!(r#"s/shop/{customer}/; s/"POSTGRES_PASSWORD": "Apples"/"CUSTOMER": "{customer}"/"#);
+    let edits = format!(
+        r#"s/shop/{customer}/; s/"POSTGRES_PASSWORD": "Apples"/"CUSTOMER": "{customer}"/; s/"replicas"/"domains": ["{customer}.example"], &/"#
+    );
     lab.shell(
         host,
         &format!("sed '{edits}' {REPOSITORY}/examples/shop.json >/run/app.json"),
@@ -91,6 +93,14 @@ fn page(lab: &TestLab, host: &str, customer: &str) -> String {
 fn serves_two_customers_at_their_urls_and_survives_the_loss_of_its_host() {
     let (paas, lab) = (example("tiny-paas"), start_cluster());
     import_caddy(&lab);
+    let restic = conda_program("restic");
+    lab.shell(
+        "node1",
+        &format!(
+            "{REPOSITORY}/fixtures/backups/import-restic {}",
+            restic.display()
+        ),
+    );
     import(&lab, "tiny-paas", &paas, "/tiny-paas", r#"["/tiny-paas"]"#);
     lab.arpanet2("node1", "failover --grace 5s");
     lab.shell(
@@ -172,6 +182,29 @@ fn serves_two_customers_at_their_urls_and_survives_the_loss_of_its_host() {
         "-d 'echo $CUSTOMER; exit 3'",
     );
     assert_eq!(console, "blog\nexit code 3");
+
+    let own_domain = "curl -fsS -H 'Host: blog.example' http://127.0.0.1/";
+    assert_eq!(lab.shell("node2", own_domain), "blog v1");
+
+    let backup = call(&lab, "node1", "/blog/backups", "-X POST");
+    assert_contains(&call(&lab, "node1", "/blog/backups", ""), &[&backup]);
+    let database = "--context arpanet2 exec blog-db-1";
+    let file = "/var/lib/postgresql/data/starts";
+    lab.docker("node1", &format!("{database} rm {file}"));
+    call(
+        &lab,
+        "node2",
+        &format!("/blog/backups/{backup}/restore"),
+        "-X POST",
+    );
+    wait_for_eq("started\nstarted", || {
+        lab.try_docker("node1", &format!("{database} cat {file}"))
+            .out
+    });
+    lab.try_docker("node1", "--context arpanet2 exec blog-worker-1 dd if=/dev/zero of=/tmp/large bs=1M seek=2000 count=1");
+    wait_for_text("has exceeded its disk limit of 1.0G", || {
+        call(&lab, "node1", "/blog", "")
+    });
 
     let node_of_paas = || {
         lab.docker(

@@ -12,5 +12,6 @@ client = Client("http://agent", httpx_args={"transport": transport})
 spec = ServiceSpec(name="wiki/web", container=ContainerSpec(image=sys.argv[1]))
 response = apply_service_and_wait.sync_detailed(client=client, body=ApplyRequest(spec=spec))
 if not isinstance(response.parsed, Applied):
-    sys.exit(f"status {response.status_code}: {response.parsed.message if response.parsed else 'no reason'}")
+    reason = response.parsed.message if response.parsed else "no reason"
+    sys.exit(f"status {response.status_code}: {reason}")
 print(response.parsed.deployment.running, "running")

@@ -1,5 +1,6 @@
 //! Follows the manual, with the files and commands on its pages.
 
+mod first_application;
 mod first_questions;
 
 use super::https::{LONG_LIFETIME, import_caddy, start_issuer};
@@ -12,6 +13,7 @@ use crate::pages::{block, procedure};
 use crate::test_lab::{BINARY, SEED, TestLab, assert_contains};
 use crate::waiting::{wait_for, wait_for_eq, wait_for_success};
 
+const README: &str = include_str!("../../../../../README.md");
 const GETTING_STARTED: &str = include_str!("../../../../../docs/getting-started.md");
 const OPERATIONS: &str = include_str!("../../../../../docs/operations.md");
 const RECOVERY: &str = include_str!("../../../../../docs/recovery.md");
@@ -93,18 +95,13 @@ fn leads_from_empty_hosts_through_the_procedures_of_operations() {
     let output = reader.follow(GETTING_STARTED, "create");
     assert_contains(&output, &["host=ssh://root@HOST/run/arpanet2/docker.sock"]);
     wait_for_all_engines(lab);
-    reader.write("compose.yaml", block(GETTING_STARTED, "yaml"));
-    assert_contains(&reader.follow(GETTING_STARTED, "up"), &["version 1 on"]);
-    assert_contains(&reader.follow(GETTING_STARTED, "deploy"), &["version 2 on"]);
-    let output = reader.follow(GETTING_STARTED, "rollback");
-    assert_contains(
-        &output,
-        &["2 (current)", "which was revision 1", "version 1 on"],
-    );
+    reader.write("compose.yaml", block(README, "yaml"));
+    let output = reader.run("node1", block(README, "sh deploy"));
+    assert_contains(&output, &["version 2 on", "version 1 on"]);
     reader.run("node1", "docker context use default");
     assert_eq!(reader.replicas(HOSTS), [1; 3]);
 
-    reader.follow(GETTING_STARTED, "failover");
+    reader.run("node1", "arpanet2 failover on --grace 10s");
     wait_for_deputies(
         lab,
         "node3",
@@ -133,9 +130,8 @@ fn leads_from_empty_hosts_through_the_procedures_of_operations() {
     });
     lab.reboot("node3");
     wait_for_all_engines(lab);
-    reader.follow(GETTING_STARTED, "rebalance");
+    reader.run("node1", "arpanet2 rebalance");
     wait_for_eq([1; 3], || reader.replicas(HOSTS));
-    reader.follow(GETTING_STARTED, "look");
 
     reader.write("compose.override.yaml", DATABASE);
 
@@ -319,6 +315,28 @@ fn a_laptop_deploys_a_site_with_https_that_survives_a_host() {
         "mkdir /run/of-the-laptop; ! docker --context prod compose -f files.yaml up -d",
     );
     assert_contains(&output, &["a client on another computer sends no files"]);
+
+    // The hosts of a lab share /srv with the machine, and its sshd sets no variables.
+    let recipe = REMOTE.replace("/srv/shop", "/run/srv/shop").replace(
+        "&& docker",
+        "&& DOCKER_CONFIG=/var/lib/docker-config docker",
+    );
+    reader.write("compose.yaml", "services: {job: {image: arpanet2-lab, command: sleep 600, init: true, scale: 2, volumes: ['./page:/page:ro']}}");
+    let pages = || {
+        reader.run(
+            "node1",
+            "for i in 1 2; do docker --context arpanet2 exec files-job-$i cat /page; done",
+        )
+    };
+    reader.write(".env", "COMPOSE_PROJECT_NAME=files");
+    reader.follow(&recipe, "copy");
+    assert_eq!(pages(), "version 3\nversion 3");
+    write_version(4);
+    reader.follow(
+        &recipe.replace("--build'", "--build --force-recreate job'"),
+        "copy",
+    );
+    assert_eq!(pages(), "version 4\nversion 4");
 }
 
 /// Pushes two tags that serve and one that exits, and starts sshd with the programs of the test.

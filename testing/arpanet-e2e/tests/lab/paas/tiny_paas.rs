@@ -201,8 +201,11 @@ fn serves_two_customers_at_their_urls_and_survives_the_loss_of_its_host() {
         lab.try_docker("node1", &format!("{database} cat {file}"))
             .out
     });
-    lab.try_docker("node1", "--context arpanet2 exec blog-worker-1 dd if=/dev/zero of=/tmp/large bs=1M seek=2000 count=1");
-    wait_for_text("has exceeded its disk limit of 1.0G", || {
+    lab.try_docker(
+        "node1",
+        "--context arpanet2 exec blog-worker-1 killall sleep",
+    );
+    wait_for_text("it has exited with code 0; restarts: 1", || {
         call(&lab, "node1", "/blog", "")
     });
 

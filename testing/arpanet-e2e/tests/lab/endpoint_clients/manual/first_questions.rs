@@ -1,6 +1,6 @@
 //! The guides on small clusters, secrets, nightly jobs and metrics.
 
-use super::{GETTING_STARTED, Reader, SERVER};
+use super::{README, Reader, SERVER};
 use crate::deputies::count_deputies;
 use crate::endpoint_clients::project::{Compose, Project, lines};
 use crate::endpoint_clients::shop::Shop;
@@ -19,7 +19,7 @@ fn a_cluster_grows_from_one_host_to_two_and_a_small_third_one() {
     let reader = Reader::new();
     let (project, lab) = (&reader.0, &reader.0.lab);
     lab.docker("node1", "tag arpanet2-lab busybox");
-    reader.write("compose.yaml", block(GETTING_STARTED, "yaml"));
+    reader.write("compose.yaml", block(README, "yaml"));
     reader.follow(SMALL_CLUSTERS, "one");
     reader.run(
         "node1",
@@ -59,7 +59,7 @@ fn a_cluster_grows_from_one_host_to_two_and_a_small_third_one() {
     wait_for_eq([0], || reader.replicas(["node1"]));
     wait_for_success(|| lab.try_arpanet2("node2", "status --check"));
     reader.run("node2", "arpanet2 rebalance");
-    reader.follow(GETTING_STARTED, "failover");
+    reader.run("node1", "arpanet2 failover on --grace 10s");
     wait_for_eq([1], || reader.replicas(["node1"]));
     let replica = project.containers_on("node1", "web").pop_first().unwrap();
     wait_for_eq(1, || count_deputies(lab, "node2", &replica));
@@ -113,6 +113,15 @@ fn passes_secrets(compose: Compose) {
     assert_eq!(values(), lines("third"));
     project.lab.arpanet2("node3", "rollback shop/web");
     assert_eq!(values(), lines("second"));
+
+    let with_manager = |program: &str| {
+        project.try_run(
+            "node2",
+            &format!("pass() {{ {program}; }}\n{}", block(SECRETS, "sh manager")),
+        )
+    };
+    assert!(with_manager("echo fourth").is_success() && !with_manager("false").is_success());
+    assert_eq!(values(), lines("fourth"));
 }
 
 #[arpanet_live::needs(docker, current-docker, clients)]

@@ -42,7 +42,7 @@ TOOLS = {
 }
 
 
-def run(tools):
+def run(tools, *arguments):
     """Returns the last line and the exit code of a run in which these tools differ."""
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory)
@@ -54,7 +54,7 @@ def run(tools):
             (root / path).write_text(f"#!/bin/sh\n{script}\n")
             (root / path).chmod(0o755)
         result = subprocess.run(
-            root / ".ci/run",
+            [root / ".ci/run", *arguments],
             env={
                 "PATH": f"{root}/bin:{os.environ['PATH']}",
                 "HOME": directory,
@@ -71,6 +71,12 @@ def run(tools):
 class Totals(unittest.TestCase):
     def test_all_runners_and_levels_are_summed(self):
         self.assertEqual(run({}), ("216 passed, 0 failed", 0))
+
+    def test_a_part_runs_alone(self):
+        tools = {"bin/python3": "echo filter"}
+        for part, passed in {"lints": 5, "quick": 210, "https": 1}.items():
+            self.assertEqual(run(tools, part), (f"{passed} passed, 0 failed", 0), part)
+        self.assertEqual(run({"bin/python3": "exit 1"}, "htps"), ("0 passed, 1 failed", 1))
 
     def test_an_empty_level_adds_nothing(self):
         slow = prints(nextest("0 tests run: 0 passed, 205 skipped"))

@@ -5,8 +5,11 @@ Usage: select_tests.py [BASE [MINUTES]]. Without a known base, it selects all gr
 Groups that do not fit into the minutes are postponed.
 Standard error gets the reasons, and the second line of the output has the postponed groups.
 BASE can be followed by the groups that its own run has postponed, as in "COMMIT vm hosts".
+
+select_tests.py --group NAME prints the filter of one group, and --groups all their names in JSON.
 """
 
+import json
 import re
 import subprocess
 import sys
@@ -103,6 +106,15 @@ def select_since(base: str) -> Selection:
 def main() -> None:
     if sys.argv[1:] in (["-h"], ["--help"]):
         print(__doc__, end="")
+        return
+    if sys.argv[1:] == ["--groups"]:
+        print(json.dumps(list(GROUPS)))
+        return
+    if sys.argv[1:2] == ["--group"]:
+        name = " ".join(sys.argv[2:])
+        if name not in GROUPS:
+            sys.exit(f"error: there is no group {name!r}\nhint: the groups are {', '.join(GROUPS)}")
+        print(to_filter(Selection({name: "requested"})))
         return
     base, *overdue = " ".join(sys.argv[1:2]).split() or [""]
     selection = select_since(base)

@@ -57,26 +57,16 @@ pub(crate) async fn run(context: &CommandContext, has_ui: bool) -> Result<()> {
         is_printed: !context.global.json,
         steps: Vec::new(),
     };
-    let text = "three hosts on one switch: 192.168.8.120, .121 and .122";
-    let first =
-        async |demo: &Demo, steps: &mut StepLog| demo.run(steps, has_ui.then_some(context)).await;
-    with_hosts(
-        &mut steps,
-        (["lab", "down"], text),
-        (&config, &program),
-        first,
-    )
-    .await?;
     if !has_ui && compose::is_possible() {
-        let (text, config) = ("three new hosts with Docker", config.docker(true));
-        let second = async |demo: &Demo, steps: &mut StepLog| {
+        let (text, config) = ("three hosts with Docker", config.clone().docker(true));
+        let deploys = async |demo: &Demo, steps: &mut StepLog| {
             until_interrupted(demo.show_compose(steps)).await
         };
         with_hosts(
             &mut steps,
             (["docker-lab", "docker-down"], text),
             (&config, &program),
-            second,
+            deploys,
         )
         .await?;
     } else if !has_ui {
@@ -84,6 +74,16 @@ pub(crate) async fn run(context: &CommandContext, has_ui: bool) -> Result<()> {
             "note: as root, and with Docker, Compose and busybox-static, the demo also shows a deploy and a failover",
         );
     }
+    let text = "three hosts without Docker show the network: 192.168.8.120, .121 and .122";
+    let network =
+        async |demo: &Demo, steps: &mut StepLog| demo.run(steps, has_ui.then_some(context)).await;
+    with_hosts(
+        &mut steps,
+        (["lab", "down"], text),
+        (&config, &program),
+        network,
+    )
+    .await?;
     if has_ui {
         return Ok(());
     }

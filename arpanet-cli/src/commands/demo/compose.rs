@@ -1,4 +1,4 @@
-//! The second part of the demo: a deploy and a failover, on hosts with Docker.
+//! The first part of the demo: a deploy and a failover, on hosts with Docker.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -18,7 +18,7 @@ fn reports_the_time_of_each_step() {
         .map(|step| step["step"].as_str().unwrap())
         .collect();
     assert_eq!(
-        names[..12],
+        names[names.len() - 12..],
         [
             "lab", "boot", "server", "client", "run", "resolve", "fetch", "isolate", "cut", "heal",
             "reset", "down"
@@ -48,8 +48,9 @@ fn shows_a_deploy_and_a_failover_if_compose_is_installed() {
         .output();
     let output = ProcessOutput::from(output.unwrap());
     assert_eq!(output.code, Some(0), "{output:?}");
+    let (first_part, _) = output.out.split_once("show the network").unwrap();
     assert_contains(
-        &output.out,
+        first_part,
         &["no request fails", "its replica starts on another host"],
     );
 }

@@ -8,7 +8,9 @@ use itertools::Itertools;
 /// Further problems of one kind are only counted.
 const MAX_PER_KIND: usize = 5;
 /// The kinds that are printed although they do not degrade the cluster.
-const WARNINGS: [ProblemKind; 5] = [
+const WARNINGS: [ProblemKind; 7] = [
+    ProblemKind::DiskLimit,
+    ProblemKind::Restarted,
     ProblemKind::Placement,
     ProblemKind::Relayed,
     ProblemKind::RolledBack,

@@ -57,7 +57,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for WithSpec<T> {
             }
             _ => invalid_request(
                 &mistake,
-                r#"/v1/openapi.json has all fields; a duration is "30s", and a probe is "http:/health", "tcp:5432" or "cmd:COMMAND""#,
+                r#"/v1/openapi.json has all fields; a size is a number of bytes, a duration is "30s", and a probe is "http:/health", "tcp:5432" or "cmd:COMMAND""#,
             ),
         };
         Err(error.into())

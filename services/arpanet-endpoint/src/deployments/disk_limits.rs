@@ -7,7 +7,7 @@ use std::time::Duration;
 use arpanet_core::format_bytes;
 use futures_util::future::join_all;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{run_state, state};
 use crate::decisions::disk_limit::{DiskWatch, Measurement};
@@ -20,8 +20,8 @@ use crate::transport::{ClusterLock, Site};
 
 /// How often the free space of the disk is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A node that does not respond must not delay the stop of a writer.
-const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
+/// A node that does not respond delays each step before the stop of a writer by at most this time.
+const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct DiskLimits {
@@ -112,18 +112,28 @@ async fn check(
     if !stopped.iter().all(|known| state::is_command(known)) {
         let (size, node) = (format_bytes(limit), &site.local.name);
         let cause = format!("the service has exceeded its disk limit of {size} on {node}");
-        let _ = timeout(CANCEL_TIMEOUT, site.cancel(service, &cause)).await;
+        let _ = timeout(PEER_TIMEOUT, site.cancel(service, &cause)).await;
     }
-    join_all(Vec::from_iter(
-        stopped
+    let stop_service = async {
+        if new.is_empty() {
+            let _lease = site.lock(ClusterLock::Apply(service.clone())).await?;
+            run_state::stop_above_disk_limit(services, service).await?;
+        }
+        Result::<()>::Ok(())
+    };
+    let stop_writers = async {
+        // Without the stored stop, their end would look like a crash.
+        let deadline = Instant::now() + PEER_TIMEOUT;
+        let is_stored = || services.inventories.desired(service).is_stopped();
+        while new.is_empty() && !is_stored() && Instant::now() < deadline {
+            sleep(PEER_TIMEOUT / 25).await;
+        }
+        let stops = stopped
             .iter()
-            .map(|known| site.local.stop_quickly(&known.id)),
-    ))
-    .await;
-    if new.is_empty() {
-        let _lease = site.lock(ClusterLock::Apply(service.clone())).await?;
-        run_state::stop_above_disk_limit(services, service).await?;
-    }
+            .map(|known| site.local.stop_quickly(&known.id));
+        join_all(Vec::from_iter(stops)).await
+    };
+    tokio::join!(stop_service, stop_writers).0?;
     if stopped.len() == running.len() {
         watch.pause();
     }

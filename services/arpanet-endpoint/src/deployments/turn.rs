@@ -70,7 +70,7 @@ impl Turn {
                 self.service
             );
             Error::new(ErrorKind::NotReady, message)
-                .with_hint("they were not rolled back; stop the service, or deploy another version")
+                .with_hint("they were not rolled back; correct the cause, and deploy or start the service again")
         })?
     }
 }

@@ -1,7 +1,7 @@
 //! A customer's suspension, the specs that a PaaS reads back, and the end of a project.
 
 use arpanet_core::deployment::{
-    Applied, ApplyRequest, CommandRequest, RemovalRequest, ServiceSpec,
+    Applied, ApplyRequest, CommandRequest, RemovalRequest, RollbackRequest, ServiceSpec,
 };
 use arpanet_core::{ErrorKind, Result};
 
@@ -58,6 +58,57 @@ async fn a_stopped_service_gets_a_spec_without_a_start() {
             .unwrap();
         assert_eq!(cluster.versions(&ALL), running("2"));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn specs_that_have_never_run_leave_the_working_version_in_the_history() {
+    let cluster = SimulatedCluster::with_images().await;
+    let api = cluster.api(0);
+    let stop = async || {
+        api.stop("shop/web")
+            .await
+            .unwrap()
+            .finished()
+            .await
+            .unwrap()
+    };
+    let numbers = async || {
+        Vec::from_iter(
+            api.history("shop/web")
+                .await
+                .unwrap()
+                .iter()
+                .map(|own| own.number),
+        )
+    };
+    cluster.apply(0, &web("healthy", "1")).await.unwrap();
+    stop().await;
+    for version in ["2", "3", "4"] {
+        apply_stopped(&cluster, web("crashing", version))
+            .await
+            .unwrap();
+    }
+    api.start("shop/web")
+        .await
+        .unwrap()
+        .finished()
+        .await
+        .unwrap_err();
+    assert_eq!(numbers().await, [4, 1]);
+
+    apply_stopped(&cluster, web("healthy", "5")).await.unwrap();
+    api.start("shop/web")
+        .await
+        .unwrap()
+        .finished()
+        .await
+        .unwrap();
+    stop().await;
+    apply_stopped(&cluster, web("crashing", "6")).await.unwrap();
+    assert_eq!(numbers().await, [6, 5, 1]);
+    let rollback = api.rollback("shop/web", &RollbackRequest::previous()).await;
+    rollback.unwrap().finished().await.unwrap();
+    assert_eq!(cluster.versions(&ALL), running("5"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -332,11 +332,17 @@ impl Draft {
     fn deploy_stopped(&mut self, revision: &StoredRevision, numbers: &BTreeSet<u32>) {
         let first = self.state.numbers().next();
         let state = first.and_then(|number| self.state.run_state(number));
+        let mut earlier = self.state.history().iter();
+        let has_run = earlier.any(|own| own.is_same(revision) && !own.notes.is_untried);
         self.push_revision(StoredRevision {
             generation: self.generation,
             ..revision.clone()
         });
         self.reset_replicas(numbers);
+        // Untried revisions replace each other. They would otherwise push the last working one out of the history.
+        let history = &mut self.versions().history;
+        history.retain(|own| !own.notes.is_untried);
+        history[0].notes.is_untried = !has_run;
         self.apply(Intent::SetAll(state.unwrap_or(RunState::Stopped(0))));
     }
 
@@ -355,6 +361,7 @@ impl Draft {
         let numbers = numbers.range(..=MAX_NUMBER);
         self.state.replicas = numbers.map(|number| (*number, running)).collect();
         self.state.reset_at = self.generation;
+        self.annotate(|index, revision| revision.notes.is_untried &= index > 0);
         if self.state.versions.pending.is_some() || self.state.is_suspended() {
             let versions = self.versions();
             (versions.pending, versions.is_suspended) = (None, false);

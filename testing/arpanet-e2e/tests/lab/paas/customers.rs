@@ -62,6 +62,8 @@ fn stops_fast_writers_before_the_disk_is_full(lab: &TestLab) {
         "while [ ! -e /run/end ]; do echo \"insert into orders values (repeat('x', 1000));\"; sleep 0.05; done | {psql}; echo ended"
     );
     spawn(lab, "node1", &inserts, "/run/inserts");
+    let events = format!("{CURL} 'http://agent/v1/events?applications=true'");
+    spawn(lab, "node1", &events, "/run/events");
 
     for (project, path) in [("volume", "/data/file"), ("own", "/tmp/file")] {
         let writer = script(&format!(
@@ -90,6 +92,11 @@ fn stops_fast_writers_before_the_disk_is_full(lab: &TestLab) {
         .unwrap();
         assert!(bytes > LIMIT, "{usage}");
     }
+    assert_contains(
+        &lab.arpanet2("node1", "status"),
+        &["warning: service own/web is stopped at its disk limit"],
+    );
+    wait_for_text("disk_limit", || lab.run("node1", "cat /run/events"));
     lab.run("node1", "touch /run/end");
     let log = || lab.run("node1", "cat /run/inserts");
     wait_for_text("ended", log);

@@ -54,7 +54,7 @@ pub(crate) async fn run(context: &CommandContext, mut args: WhyArgs) -> Result<(
     let reason = names.in_text(reason);
     let error = Error::new(ErrorKind::Unavailable, format!("{verdict}: {reason}"));
     Err(match step.and_then(|step| step.hint.as_deref()) {
-        Some(hint) => error.with_hint(hint),
+        Some(hint) => error.with_hint(names.in_text(hint)),
         None => error,
     })
 }

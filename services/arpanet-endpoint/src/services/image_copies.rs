@@ -38,8 +38,10 @@ impl Duty for ImageCopies {
     async fn pass(&mut self, services: &Arc<Services>) -> Wake {
         let (inventories, catalog) = (&services.inventories, &services.images);
         let (table, mut earlier) = (catalog.tags.snapshot(), std::mem::take(&mut self.unused));
+        // A container that lives only between two checks must mark its copy as used, too.
+        let wake = Wake::AtLocalChange(Some(CHECK_INTERVAL));
         if table.copies.is_empty() {
-            return Wake::After(CHECK_INTERVAL);
+            return wake;
         }
         let used = inventories.listed_images();
         for (id, copy) in &table.copies {
@@ -72,7 +74,7 @@ impl Duty for ImageCopies {
             }
             self.unused.insert(id.clone(), unused);
         }
-        Wake::After(CHECK_INTERVAL)
+        wake
     }
 }
 

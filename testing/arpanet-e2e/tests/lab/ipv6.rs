@@ -126,6 +126,7 @@ fn without_a_relay_nodes_of_two_families_explain_why_they_have_no_link() {
     wait_for_text("node 0.3 has only IPv4", || lab.arpanet2("node3", "status"));
     lab.arpanet2("node3", "register web --port 80");
     wait_for_text("suspended", || lab.status("node4")["services"].to_string());
+    let mismatch = "no common address family: node4 has only IPv6, and node3 only IPv4";
     for (host, line) in [("node4", "why 0.4 0.3"), ("node1", "why 0.4 web")] {
         wait_for_text(mismatch, || lab.try_arpanet2(host, line).err);
     }

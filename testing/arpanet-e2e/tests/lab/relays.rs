@@ -273,7 +273,11 @@ fn a_peer_whose_only_relay_dies_is_not_offered_for_removal() {
         status,
     );
     check_for(Duration::from_secs(5), || {
-        assert!(!status().contains("arpanet2 forget"))
+        let text = status();
+        assert!(
+            text.contains("forget node2") && !text.contains("forget node3"),
+            "{text}"
+        )
     });
 }
 

@@ -83,7 +83,7 @@ fn the_home_node_forwards_the_ports_of_a_container_on_another_node() {
     let shown = project.run("node2", "docker ps --filter publish=5353/udp");
     assert_contains(&shown, &["0.0.0.0:8080->80/tcp", "127.0.0.1:8081->80/tcp"]);
     let why = lab.arpanet2("node3", "why outside node1:8080");
-    assert_contains(&why, &["shop/web publishes the port 8080/tcp on node 0.1"]);
+    assert_contains(&why, &["shop/web publishes the port 8080/tcp on node1"]);
 
     // The agent closes the sockets one by one.
     let is_free = || {

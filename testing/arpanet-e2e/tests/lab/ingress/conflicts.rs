@@ -30,7 +30,7 @@ fn hosts_and_services_keep_their_ports() {
     lab.expect_findings("node1", 1, &[&format!("FAIL ingress: {conflict}")]);
     assert_contains(
         &lab.try_arpanet2("node2", "why outside 0.1:8080").err,
-        &[conflict],
+        &["node1 does not forward the port 8080/tcp: busybox (process"],
     );
     for host in ["node1", "node2"] {
         assert_eq!(fetch(&lab, host, "192.168.8.120:8080"), "node1");
@@ -53,7 +53,7 @@ fn hosts_and_services_keep_their_ports() {
         &why,
         &[
             "belongs to web",
-            "go to w2 on node 0.2",
+            "go to w2 on node2",
             "accepted a connection",
         ],
     );

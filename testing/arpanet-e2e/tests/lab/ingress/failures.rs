@@ -100,7 +100,7 @@ fn connections_follow_the_healthy_instances() {
     let why = lab.try_arpanet2("node2", "why outside node1:8080");
     assert_contains(
         &why.err,
-        &["no instance is healthy", "b2 on node 0.2", "unreachable"],
+        &["no instance is healthy", "b2 on node2", "unreachable"],
     );
 }
 

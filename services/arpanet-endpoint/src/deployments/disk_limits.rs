@@ -22,6 +22,8 @@ use crate::transport::{ClusterLock, Site};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that does not respond delays each step before the stop of a writer by at most this time.
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
+/// How often the node checks whether the stop of a service is stored.
+const STORE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Default)]
 pub(super) struct DiskLimits {
@@ -107,26 +109,31 @@ async fn check(
     // A new version or a command is probably the cause. If its end is not enough, the next measurement stops the others.
     let is_new =
         |known: &&ContainerSummary| known.place() == Place::Next || state::is_command(known);
-    let new = Vec::from_iter(running.iter().copied().filter(is_new));
-    let stopped = if new.is_empty() { &running } else { &new };
+    let new_containers = Vec::from_iter(running.iter().copied().filter(is_new));
+    let stops_service = new_containers.is_empty();
+    let stopped = if stops_service {
+        &running
+    } else {
+        &new_containers
+    };
     if !stopped.iter().all(|known| state::is_command(known)) {
         let (size, node) = (format_bytes(limit), &site.local.name);
         let cause = format!("the service has exceeded its disk limit of {size} on {node}");
         let _ = timeout(PEER_TIMEOUT, site.cancel(service, &cause)).await;
     }
     let stop_service = async {
-        if new.is_empty() {
+        if stops_service {
             let _lease = site.lock(ClusterLock::Apply(service.clone())).await?;
             run_state::stop_above_disk_limit(services, service).await?;
         }
         Result::<()>::Ok(())
     };
     let stop_writers = async {
-        // Without the stored stop, their end would look like a crash.
+        // A container that ends before the stop of its service is stored would look crashed.
         let deadline = Instant::now() + PEER_TIMEOUT;
         let is_stored = || services.inventories.desired(service).is_stopped();
-        while new.is_empty() && !is_stored() && Instant::now() < deadline {
-            sleep(PEER_TIMEOUT / 25).await;
+        while stops_service && !is_stored() && Instant::now() < deadline {
+            sleep(STORE_POLL_INTERVAL).await;
         }
         let stops = stopped
             .iter()

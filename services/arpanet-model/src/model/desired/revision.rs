@@ -56,7 +56,7 @@ pub struct RevisionNotes {
     pub has_failed: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub is_job: bool,
-    /// Whether a stopped service has got it, and no start has succeeded since. This is not part of a [`Revision`].
+    /// Whether `keep_stopped` has stored this revision, and no start has succeeded since. This is not part of a [`Revision`].
     #[serde(skip_serializing_if = "is_default")]
     pub is_untried: bool,
 }

@@ -1,5 +1,7 @@
 //! The commands and programs of docs/guides/use-the-api.md.
 
+use std::path::Path;
+
 use super::{REPOSITORY, create_web_images, python_programs, scenario, shell_blocks, spawn};
 use crate::endpoint_clients::https::import_caddy;
 use crate::test_lab::{TestLab, assert_contains};
@@ -16,18 +18,23 @@ agent -X DELETE http://agent/v1/nodes/0.2/containers/web1
 "#;
 const EVENT_LOG: &str = "/run/events.log";
 
+/// Returns the first lines of each script. They change to a directory, and define the page's function `agent`.
+fn setup_script(directory: &Path) -> String {
+    format!(
+        "set -e; cd {}; PATH={}:$PATH\n{}",
+        directory.display(),
+        python_programs().display(),
+        shell_blocks(PAGE, "setup")[0],
+    )
+}
+
 #[arpanet_live::needs(docker, python, conda)]
 #[test]
 fn curl_and_python_deploy_without_a_failed_request() {
     let lab = scenario::start_cluster();
     import_caddy(&lab);
     let directory = tempfile::tempdir().unwrap();
-    let setup = format!(
-        "set -e; cd {}; PATH={}:$PATH\n{}",
-        directory.path().display(),
-        python_programs().display(),
-        shell_blocks(PAGE, "setup")[0],
-    );
+    let setup = setup_script(directory.path());
     let run = |blocks: &[&str]| lab.shell("node1", &format!("{setup}{}", blocks.concat()));
 
     let output = run(&shell_blocks(PAGE, "curl"));
@@ -85,12 +92,7 @@ fn generated_clients_report_a_failed_deploy() {
     wait_for_text("node1", || {
         lab.try_docker("node1", "--context arpanet2 info").out
     });
-    let setup = format!(
-        "set -e; cd {}; PATH={}:$PATH\n{}",
-        directory.path().display(),
-        python_programs().display(),
-        shell_blocks(PAGE, "setup")[0],
-    );
+    let setup = setup_script(directory.path());
     // The hosts reach no registry.
     let packages = format!(
         "ln -sfn {} node_modules",

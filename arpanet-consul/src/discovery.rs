@@ -38,6 +38,14 @@ const SERF_FAILURE_TIMEOUT: Duration = Duration::from_secs(20);
 ///
 /// It supports neither records nor admission. Consul runs on the overlay, which needs both earlier, so another
 /// discovery backend provides them.
+///
+/// It registers the node in Consul as the service `arpanet-member`, and sends heartbeats to the local Consul agent.
+/// If the heartbeats stop for 10 s, the node's service instances disappear from lookups and DNS.
+///
+/// - `register` waits up to 10 s until Consul's catalog shows the instance, and then returns `Unavailable`. The registration still takes effect once Consul has a leader.
+/// - While Consul has no leader, lookups might miss the latest writes, and watches report `Stale`. With the mode `consistent`, lookups fail instead.
+/// - Services that other programs register in Consul also appear in lookups. Such a service needs an IPv4 address, a DNS label as its name, and a
+///   Consul node in 10.253.0.0/16. The names `consul` and `arpanet-member` are reserved.
 #[derive(Debug)]
 pub struct ConsulDiscovery {
     config: ConsulConfig,

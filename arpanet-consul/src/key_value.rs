@@ -37,6 +37,12 @@ const MAX_TRANSACTION_VALUE_BYTES: usize = 380 * 1024;
 /// Entries have the same keys in Consul, so that `consul kv` and other clients can access them. Consul does not
 /// increment the revision if a write changes nothing, so each write sets random flags. Locks are under
 /// `arpanet/locks/`.
+///
+/// - A value has at most 512 KiB. Keys that a URL cannot express, such as `a//b` or `a/../b`, are rejected.
+/// - A session ends one to two TTLs after its last renewal. It also ends when its node fails, unless `sessions_follow_node` is off.
+///   By default, Consul accepts TTLs from 10 s to one day.
+/// - Reads are retried, but writes are not. After `Timeout` or `Unavailable`, a write might have succeeded, or might still be applied later.
+///   Use compare-and-swap to find out.
 #[derive(Debug)]
 pub struct ConsulKeyValue {
     client: ConsulClient,

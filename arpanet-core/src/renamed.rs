@@ -1,7 +1,40 @@
 //! The names of earlier releases, as hidden and deprecated aliases.
-//! `docs/upgrading.md` lists what no alias can restore.
 //!
 //! Each public module re-exports the module of the same name in this file.
+//!
+//! # Changes since 0.1.0 that have no alias
+//!
+//! - `arpanet_core::memory` is now `arpanet_testkit::simulation`. Its `Host`, `Place`, `Origin` and `Ailment` are `WorldHost`, `HostRef`, `PacketSource` and `ContainerFault`.
+//! - `arpanet_core::conformance` is now `arpanet_testkit::conformance`. Each `…Rig` is a `…Harness`, and `Report` is `SuiteReport`.
+//! - `admission::OwnedRanges` replaces `cluster::Deed` and `cluster::Owner`.
+//! - The backend crates and `arpanet-lab` have no aliases. Use `arpanet-node`, which builds a complete node from the backends.
+//!
+//! A program with its own `MembershipStore` must pass the stored JSON through `arpanet_node::migration::migrate_membership`. A program that chooses the files of the backends
+//! calls `arpanet_node::migration::migrate`. That function needs the files in one directory, with the names that the agent uses.
+//!
+//! Implementations of a trait, and calls on a concrete or generic type, need the new names of methods. Calls through a trait object still compile, with a warning that gives the new name.
+//! This file lists these names.
+//!
+//! Rust has no aliases for fields, so rename these:
+//!
+//! | type | old → new |
+//! | --- | --- |
+//! | `Claim`, `RosterEntry` | `epoch` → `logical_time` |
+//! | `ClusterEvent` | `Step { what }` → `Progress { message }`, `Trouble { what }` → `Warning { message }`, `to` → `new_owner` in `AddressLost` |
+//! | `ClusterKey` | `covers` → `removal_count`, `password` → `password_key_id` |
+//! | `Container` | `names` → `names_by_ip` |
+//! | `DiscoveryCapabilities` | `admits` → `admission`, `turns_keys` → `key_rotation` |
+//! | `Held` | `fencing` → `fencing_token` |
+//! | `Holdings` | `kept` → `container_addrs` |
+//! | `HostProgram` | `folders` → `mounts` |
+//! | `Membership`, `Keys` | `credential` → `password_verifier`, `holdings` → `ipam` |
+//! | `Membership`, `RosterEntry` | `identity` → `public_key`, `forgotten` → `removed` |
+//! | `Membership`, `Situation` | `me` → `local_node` |
+//! | `OverlayCapabilities` | `plug` → `container_endpoints` |
+//! | `PeerSpec` | `holds` → `allowed_ips` |
+//! | `Plug`, `Plugged` | `endpoint` → `id`, `link` → `name` |
+//! | `Spread` | `unconfirmed` → `unacknowledged` |
+//! | `Step` | `found` → `finding` |
 
 #![allow(deprecated)]
 

@@ -44,6 +44,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// [`Runtime`] on a Docker engine, or on Podman, which has the same API. See the crate's documentation.
 ///
 /// Clones share their state. Dropping the last one ends its watches, and leaves the containers running.
+///
+/// # Managed containers
+///
+/// `list` and `watch` return the containers that `DockerRuntime` created. They also return other containers that have settings of arpanet2:
+/// a label or the variable `WEAVE_CIDR`. The other methods accept any container by its name.
+///
+/// A setting can grant privileges in the whole cluster, so it counts only if the container's creator passed it. Settings from the image are ignored,
+/// and reported in the container's `problems`. All settings are ignored if the image cannot be inspected, for example after `docker rmi -f`.
+/// With the containerd image store, Docker before 28.1 cannot inspect an image with several platforms.
+///
+/// # Limits
+///
+/// - A container joins the cluster's network and gets its DNS servers shortly after its start, because Docker creates the network namespace only then.
+///   A program that connects at once must retry.
+/// - Containers with the network mode `host`, `container:` or `ns:` never join the cluster's network, because they have no namespace of their own.
+/// - `set_resolver` changes a container's `/etc/resolv.conf`. It skips containers with `--dns` or in user-defined networks, and does not work if the engine
+///   runs in a virtual machine.
+/// - `create` pulls a missing image without credentials. For a private image, pass credentials to `pull`; this crate does not read `config.json`.
+/// - An operation on a container completes even if its caller is cancelled. Later operations on that container wait for it.
+/// - Dropping a command of `exec` kills its process. If the engine is in another PID namespace, the command keeps running.
+/// - When a container with a terminal restarts, followed logs might repeat up to one second of its output.
 #[derive(Debug, Clone)]
 pub struct DockerRuntime {
     inner: Arc<EngineRuntime>,

@@ -1,4 +1,5 @@
 //! Addresses, networks, names and probes from text.
+//! Property: a parsed value stays the same when it is written and parsed again.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
 //! Records of other nodes: claims, ranges and networks.
+//! Property: no IP address gets two owners, whatever other nodes publish.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
 //! Responses of a faulty Consul.
+//! Property: malformed responses from Consul or Weave cause only error messages of limited size.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

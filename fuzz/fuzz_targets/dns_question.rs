@@ -1,4 +1,5 @@
 //! Handles arbitrary bytes as a DNS query.
+//! Property: each DNS response matches its query, and respects the size limit.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
 //! Arbitrary data of a client of the Docker API.
+//! Property: arpanet2 forwards only permitted requests to Docker, no matter how a client splits them into chunks.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

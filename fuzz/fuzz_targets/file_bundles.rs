@@ -1,4 +1,5 @@
 //! Writes any bundle of files as the copy for a container.
+//! Property: unpacking an archive from another node changes nothing outside the target directory.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

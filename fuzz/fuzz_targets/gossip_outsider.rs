@@ -1,4 +1,5 @@
 //! Fuzzes datagrams of senders without the cluster key.
+//! Property: gossip datagrams from senders without the cluster's encryption key change nothing.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
 //! Parses any bytes as an archive of `docker save`.
+//! Property: a `docker save` archive is accepted only if it has all its layers.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
 //! Sends arbitrary bytes to a seed without knowing the password.
+//! Property: no node can join without the cluster's password.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
 //! What a container of any docker client wants.
+//! Property: no container label produces a health check with an interval of zero.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

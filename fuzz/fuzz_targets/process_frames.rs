@@ -1,4 +1,5 @@
 //! Parses any bytes as frames of a shim's socket.
+//! Property: a parsed value stays the same when it is written and parsed again.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
 //! Reads arbitrary bytes as the state files of a node.
+//! Property: a parsed value stays the same when it is written and parsed again.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
 //! Forged datagrams on the tunnel's UDP port, from senders with and without its public key.
+//! Property: forged WireGuard datagrams are rejected.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

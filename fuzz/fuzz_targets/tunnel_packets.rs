@@ -1,4 +1,5 @@
 //! Decrypted packets of a peer, written to the TUN device.
+//! Property: each decrypted WireGuard packet reaches the TUN device once, and in order.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

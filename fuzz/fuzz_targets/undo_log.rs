@@ -1,4 +1,5 @@
 //! Parses arbitrary bytes as an undo log.
+//! Property: the log of changes to the host's network stays readable if its last line is incomplete.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

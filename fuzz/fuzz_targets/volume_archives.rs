@@ -1,4 +1,5 @@
 //! Unpacks any bytes as the archive of a volume.
+//! Property: unpacking an archive from another node changes nothing outside the target directory.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,6 @@
 //! The address plan, and the names, networks and ports that are built on it.
+//!
+//! In this crate, only `conventions.rs` knows the names and labels of the cluster endpoint and of Compose.
 
 pub mod addr;
 pub mod claim;

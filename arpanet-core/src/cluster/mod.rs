@@ -1,7 +1,7 @@
 //! A node of a cluster: connects an overlay, discovery and a container runtime, using only their traits.
 //!
 //! Start with [`Cluster`]. Its methods change the state of the node's parts, and the reconciler applies the changes to the layers below.
-//! `ARCHITECTURE.md` in the repository describes each part.
+//! `ARCHITECTURE.md` in the repository lists the parts.
 //!
 //! # Lock order
 //!

@@ -27,6 +27,12 @@ const TLS_HANDSHAKE: u8 = 22;
 /// Serves an engine's API on a listening socket, which can be in another network namespace.
 ///
 /// Dropping it closes the socket and all connections.
+///
+/// # Limits
+///
+/// - If the engine refuses a protocol upgrade, `DockerApi` forwards later requests on that connection unchecked, and without DNS settings. The `docker` command never sends any.
+/// - Websockets (`attach/ws`) are rejected if the Docker client sends the header `Origin`.
+/// - Idle streams have no timeout. The failure of a Docker client's host is detected within 30 s, unless data is in flight.
 #[derive(Debug)]
 pub struct DockerApi {
     address: SocketAddr,

@@ -1,4 +1,11 @@
 //! An index of names and addresses, kept current by changes from discovery. Contains no I/O.
+//!
+//! The choice among a client's networks differs from Docker's in these cases:
+//!
+//! - A stopped container keeps its names only if it belongs to a service, or was created through the cluster endpoint. Its node needs version 0.1.6.
+//! - A host-local network precedes a cluster-wide one only for the names of such containers, and only while they run.
+//! - The alias of a `--link` counts only if no cluster-wide network of the container has that name. Docker would prefer the link.
+//! - The first lookups of a new container wait up to 2 s until Docker reports its priorities. After that time, they ignore `gw_priority` and host-local networks until Docker responds.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::Ipv4Addr;

@@ -26,6 +26,9 @@ const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A DNS server for the names of a [`Discovery`]. The caller binds the sockets, in any network namespace.
 ///
 /// The server stops when it is dropped.
+///
+/// The server derives a container's networks from the source address of its query. For a container in several networks, call `DnsServer::set_client_networks`.
+/// The first network with a name answers. `DnsServer::set_declared_names` keeps a name in its network while its containers are stopped.
 #[derive(derive_more::Debug)]
 #[debug("DnsServer {{ domain: {:?}, .. }}", handler.domain)]
 pub struct DnsServer {

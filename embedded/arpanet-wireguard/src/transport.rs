@@ -28,6 +28,14 @@ pub(crate) const BACKEND: &str = "wireguard";
 pub(crate) const TUNNEL_LINK: &str = "wg0";
 
 /// An encrypted overlay network on WireGuard. See the [crate documentation](crate).
+///
+/// The overlay records every change to the host in an undo log. `reset` undoes all changes, including those of a killed process.
+///
+/// After `stop` or a crash, links and routes remain, and the next `launch` adopts them, so established connections continue. With the userspace tunnel, traffic
+/// pauses in between. The kernel's tunnel keeps working, but `stop` removes it unless you provide a `DescriptorStore`.
+///
+/// - With the kernel's tunnel, a peer that is removed while the node's process is stopped stays connected until the next launch.
+/// - If the clocks of two running nodes with the kernel's tunnel go back, they might need up to 180 s to reconnect.
 pub type WireGuardOverlay = RoutedOverlay<WireGuardTransport>;
 
 /// Connects the routers of hosts with WireGuard.

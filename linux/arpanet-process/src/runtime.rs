@@ -20,6 +20,20 @@ use crate::{exec, log_stream};
 ///
 /// Clones share the same containers. When the last clone is dropped, the containers continue. The next runtime with the same state
 /// directory adopts them.
+///
+/// # Stops, restarts and failures
+///
+/// - `stop` sends SIGTERM to the command, and kills all processes of the container after the grace period.
+/// - A restart policy restarts the command in the same namespaces, so the container keeps its addresses.
+/// - Exit codes are those of a shell: 128 + N after signal N, 127 for a missing command, and 126 for one that cannot be executed.
+/// - If your program is killed or upgraded, containers keep running. The next `open` adopts them.
+/// - If a shim is killed or the machine reboots, the container gets the exit code 137. The policy `Always` restarts it.
+/// - If the disk is full, containers keep running but lose output. `create` and `start` return `Exhausted`.
+///
+/// # The state directory
+///
+/// `state_dir/NAME` has the spec, status and output of a container. Only one runtime can use a state directory at a time.
+/// If a file is damaged, `open` fails and reports its path, because the container might still run. To remove that container, kill its processes and delete its directory.
 #[derive(Debug, Clone)]
 pub struct ProcessRuntime {
     manager: Arc<ContainerManager>,

@@ -1,4 +1,4 @@
-//! Adds, lists, tests and removes the receivers. `docs/reference/state.md` lists the keys.
+//! Adds, lists, tests and removes the receivers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use crate::message::Message;
 use crate::sender::Snapshot;
 use crate::webhook::{Webhook, invalid};
 
+/// Followed by the name of a receiver. The secret has its URL, format and scope.
 const RECEIVERS: &str = "alerts/receivers/";
 const MAX_RECEIVERS: usize = 200;
 const MAX_NAME_BYTES: usize = 63;

@@ -18,6 +18,7 @@ use crate::message::Message;
 use crate::receivers::Alerts;
 use crate::webhook::Webhook;
 
+/// Followed by the address of a node. The secret has the problems that it has reported and that are not over, and its failed requests.
 const RECORDS: &str = "alerts/senders/";
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// A longer time between two polls, as after a suspend, counts only up to this limit.

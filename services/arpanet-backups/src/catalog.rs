@@ -1,4 +1,4 @@
-//! What all nodes know of the backups, among the cluster's secrets. `docs/reference/state.md` lists the keys.
+//! What all nodes know of the backups, among the cluster's secrets.
 //!
 //! The repositories have the truth. This list lets each node answer without them, also after the loss of a service's host.
 

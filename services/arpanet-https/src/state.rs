@@ -1,4 +1,4 @@
-//! What HTTPS keeps among the cluster's secrets, and which certificate a host name gets. `docs/reference/state.md` lists the keys.
+//! What HTTPS keeps among the cluster's secrets, and which certificate a host name gets.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;

@@ -1,4 +1,13 @@
-//! The messages by which two nodes give each other their later entries. `docs/protocols.md` specifies them.
+//! The messages by which two nodes give each other their later entries.
+//!
+//! An *entry* has a key, a value and a version, which is a time in milliseconds and the writer's address. The later version wins, and the value `null` marks a deletion.
+//!
+//! 1. The caller sends a hash of its keys and versions.
+//! 2. The receiver sends `null` if it has the same hash, and otherwise its keys and versions.
+//! 3. Only in the second case, the caller sends its later entries and its versions, and the receiver replies with its own later entries.
+//! 4. The receiver sends whether it has all entries on its disk.
+//!
+//! A node calls all live nodes after a write. Every 3 s, it calls those that it has missed, and one random node. A node without secrets makes no such periodic call.
 
 use std::collections::BTreeMap;
 use std::io;

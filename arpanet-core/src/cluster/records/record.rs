@@ -1,4 +1,7 @@
 //! Keys and encoding of the records that nodes publish through discovery.
+//!
+//! Other modules define further keys: `node/rebooted` exists after a reboot, until the node has removed its earlier containers from discovery.
+//! `underlay-addresses` and `advertised-name` have the addresses and the host name of the node, and `endpoint/…` has its containers, volumes and unfinished operations.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;

@@ -2,6 +2,13 @@
 //!
 //! This file handles the requests of the driver. The task in [`follower`] compares both sides, and [`replacement`] removes networks
 //! that the cluster no longer has.
+//!
+//! The module works around four limits of Docker:
+//!
+//! - Docker sends no network names to a driver. So the agent adds a new network to the cluster only when it can inspect it.
+//! - Docker cannot change a network. The agent disconnects its containers, recreates it and reconnects them. The next agent finishes an interrupted replacement.
+//! - Docker hides a network before it requests its removal. So the agent recreates a missing network only after 15 s.
+//! - Docker does not report whether a removal belongs to a prune, but it refuses concurrent prunes. So the agent tests for one with a prune that matches nothing.
 
 mod follower;
 mod options;

@@ -5,6 +5,11 @@
 //! *relayed*, until its direct path has answered for a while.
 //!
 //! Both ends send those challenges to the addresses at which other members see the peer, which opens the NATs between them.
+//!
+//! A node looks for a relay when a member has not answered direct probes for 200 ms. It probes through three members every 100 ms, servers first, and takes the first that works.
+//!
+//! Both ends of a relayed pair keep testing the direct path at least every 5 s. They return to it after it has worked for 2 s.
+//! That time doubles up to 16 s if the path keeps failing.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::iter::repeat_n;

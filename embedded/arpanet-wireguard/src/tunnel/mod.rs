@@ -2,6 +2,35 @@
 //!
 //! [`Tunnel`] has two implementations: [`UserspaceTunnel`] and [`KernelTunnel`]. In userspace, `engine` contains the shared
 //! state, `outbound` and `inbound` the threads for packets, and `protocol` the handshakes and sessions without I/O.
+//!
+//! ```no_run
+//! use std::net::UdpSocket;
+//!
+//! use arpanet_netlink::Namespace;
+//! use arpanet_wireguard::tunnel::{PeerConfig, PrivateKey, PublicKey, Tunnel, UserspaceTunnel, UserspaceTunnelConfig};
+//!
+//! # fn main() -> arpanet_core::Result<()> {
+//! # let peer = PublicKey::from_bytes([0; 32]);
+//! let socket = UdpSocket::bind("0.0.0.0:51820").expect("the port is free");
+//! let config = UserspaceTunnelConfig::new(PrivateKey::generate()?, socket, Namespace::create()?);
+//! let tunnel = UserspaceTunnel::launch(config)?;
+//! let allowed = vec!["10.254.0.2/32".parse().expect("a valid prefix")];
+//! tunnel.set_peer(PeerConfig::new(peer, Some(([192, 0, 2, 7], 51820).into()), allowed))?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Limits in userspace
+//!
+//! | limit | value |
+//! | --- | --- |
+//! | handshake initiations accepted from one peer | 1 in 20 ms |
+//! | handshake messages without a cookie, from all senders | 500 per second; fewer on a slow host, but at least 20 |
+//! | handshake messages with a cookie, from one IPv4 address or IPv6 /64 | 50 per second |
+//! | lifetime of a cookie | 120 s |
+//! | sent initiations whose responses are accepted | the last 2, for 10 s each |
+//! | packets that wait for a session | 32 per peer; 1,000 after a restart |
+//! | window for packets that arrive late | 8,128 packets |
 
 mod allowed_ips;
 mod clock;

@@ -121,6 +121,16 @@ impl UserspaceTunnelConfig {
 
 /// WireGuard in this process. It has one or more threads per direction between a TUN device and a UDP port, and one for
 /// timers. Dropping it stops them.
+///
+/// It spends about half of its processor time in the kernel, which copies each packet six times, and most of the rest on encryption.
+/// It uses one thread per direction for every two cores, at most four. It does without these techniques:
+///
+/// | technique | reason |
+/// | --- | --- |
+/// | `sched_yield` before a thread sleeps | It helps on idle cores, but halves the throughput on busy ones. |
+/// | Longer queues at the TUN device | They have no effect. |
+/// | Another library than `ring` | Only OpenSSL is faster, and only with AVX-512. |
+/// | The sessions of `gotatun` | They need a buffer, a copy and a lock for each packet. |
 pub struct UserspaceTunnel {
     engine: Arc<TunnelEngine>,
     demux_channel: DemuxChannel,

@@ -1,4 +1,6 @@
 //! Follows the starts and exits of this node's containers.
+//!
+//! Docker forgets the last exit when it restarts a container. So the node collects exits from the engine's events, and publishes them in its inventory.
 
 use std::collections::BTreeMap;
 

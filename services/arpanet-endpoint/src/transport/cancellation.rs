@@ -1,4 +1,6 @@
 //! Ends the deploys of a service that any node is running, or is about to run.
+//!
+//! A node does not know where a deploy runs, so the request goes to all nodes. The deploy then rolls back as after a failed replica.
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,4 +1,7 @@
 //! Decides when a node measures a service with a disk limit, and when the service has exceeded it.
+//!
+//! A measurement reads all directories of a service, whereas the free space of a disk costs one call. So a node polls the free space, and
+//! measures a service when it can have reached its limit.
 
 use std::time::{Duration, Instant};
 

@@ -33,6 +33,21 @@ const MAX_SLOWDOWN: u32 = 10;
 /// no network and no disk. The clock starts with this machine's time, counts executed instructions, and skips idle time.
 ///
 /// The kernel is in a directory with the content of Debian's package: `boot/vmlinuz-*` and `lib/modules`.
+///
+/// ```no_run
+/// use std::time::Duration;
+///
+/// use arpanet_lab::TestVm;
+/// # async fn example() -> arpanet_core::Result<()> {
+/// let vm = TestVm::new("/path/to/kernel") // .ci/kernel prints this path.
+///     .modules(["wireguard"])
+///     .program("/usr/sbin/ip");
+/// let command = ["/usr/sbin/ip", "link", "add", "wg0", "type", "wireguard"];
+/// let result = vm.run(&command, Duration::from_secs(30)).await?;
+/// assert_eq!(result.exit_code, Some(0), "{result:?}");
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone)]
 pub struct TestVm {
     kernel: PathBuf,

@@ -1,6 +1,8 @@
 //! Adds the results of Compose's commands to the desired states, and derives the states of containers from earlier releases.
 //!
 //! The node of the latest container does that, because only it has the template.
+//!
+//! The id of a revision comes from labels, which do not show inline configs. So revisions with one id and different content get different *variants*.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,6 +4,12 @@
 //! A generation is a time in nanoseconds, and higher than all that its writer has known for the service.
 //!
 //! All fields are private, so each change comes from [`DesiredState::next`]. A [merge](DesiredState::merge) only combines such changes.
+//!
+//! A stop or removal for an unreachable node also names the container, and is stored in the same write as the intent. Containers outside of a
+//! project have only this record.
+//!
+//! Nodes of 0.1.4 change containers without updating the desired state. While the cluster has such a node, the desired state keeps only its history. Afterwards, it is derived from the containers.
+//! Nodes of 0.1.5 read a goal only as a part of the history, so it is stored there while the cluster has such a node.
 
 mod comparison;
 mod intent;

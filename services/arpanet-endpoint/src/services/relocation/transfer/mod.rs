@@ -7,6 +7,10 @@
 //! 4. The target installs the volumes, creates the containers, and publishes the same [`Transfer`] as a receipt. Without a receipt,
 //!    it can still undo everything, and refuse.
 //! 5. The target starts its containers, and the source deletes its own and its volumes.
+//!
+//! The routes are below `/arpanet2/relocation`, in this order: `disk` returns the free space and the sizes of the volumes, `transfer` runs the source,
+//! and `reserve`, `fetch` and `install` run the steps of the target. The source repeats `install` until it has an answer. With `ended`, the target asks
+//! whether the source has dropped its intent, and then removes its receipt. `transfer` and `fetch` respond with the lines of JSON of `transport/reports.rs`.
 
 pub(crate) mod arrivals;
 pub(crate) mod source;

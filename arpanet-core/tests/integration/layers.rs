@@ -1,4 +1,4 @@
-//! The sources of the core and the node follow the layers of `ARCHITECTURE.md`.
+//! The sources of the core and the node follow the layers that this file lists.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! The recipes, uploads, departures, records and labels of each release open whole. `fixtures/state/README.md` describes their cluster.
+//! The recipes, uploads, departures, records and labels of each release open whole. `fixtures/state/create` describes their cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;

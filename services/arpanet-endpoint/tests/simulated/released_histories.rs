@@ -1,4 +1,4 @@
-//! The desired states, templates and logs that each release has stored open whole. `fixtures/state/README.md` describes their cluster.
+//! The desired states, templates and logs that each release has stored open whole. `fixtures/state/create` describes their cluster.
 //!
 //! The tests start that cluster in the simulation, and use only its APIs. So they hold for any way in which a later release stores the state.
 

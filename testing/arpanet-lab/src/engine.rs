@@ -161,7 +161,8 @@ impl Engine {
         let mut command = Command::new("nsenter");
         command
             .args(["--all", "--target", &self.init.pid.to_string()])
-            .arg(program);
+            .arg(program)
+            .env_remove(crate::host::LOGIN_RUNTIME_DIR);
         command
     }
 

@@ -10,10 +10,14 @@ use arpanet_util::process::ProcessIdentity;
 use crate::config::LabConfig;
 use crate::error::file_error;
 
+/// The variable that points into the machine's `/run` after a login. Hosts and engines have their own `/run`, so `docker exec` would fail there.
+pub(crate) const LOGIN_RUNTIME_DIR: &str = "XDG_RUNTIME_DIR";
+
 /// Prepares the command line of a host supervisor.
 pub(crate) fn supervisor_command(config: &LabConfig, mode: &str) -> Command {
     let mut command = Command::new(&config.supervisor.program);
     command.args(&config.supervisor.args).arg(mode);
+    command.env_remove(LOGIN_RUNTIME_DIR);
     command
 }
 

@@ -1,6 +1,7 @@
 //! `arpanet2 demo`, the first command of new users.
 
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::Command;
 
 use crate::test_lab::{BINARY, ProcessOutput, assert_contains};
@@ -103,16 +104,34 @@ fn explains_missing_permissions() {
     assert_contains(&output.err, &["hint: run it with sudo"]);
 }
 
+/// Runs `arpanet2 lab` in the environment of a login by SSH, and returns whether it has succeeded.
+fn run_lab(directory: &Path, line: &str) -> bool {
+    let mut command = Command::new(BINARY);
+    command.arg("lab").args(line.split(' '));
+    command.env("ARPANET2_LAB_DIR", directory.join("lab"));
+    command.env("XDG_RUNTIME_DIR", "/run/user/0");
+    command.output().unwrap().status.success()
+}
+
+#[arpanet_live::needs(docker)]
+#[test]
+fn the_engines_of_the_lab_run_commands_after_a_login_by_ssh() {
+    let directory = tempfile::tempdir().unwrap();
+    let results = [
+        "up --hosts 1 --docker",
+        "exec node1 docker run -d --name box arpanet2-lab sleep 600",
+        "exec node1 docker exec box true",
+        "down",
+    ]
+    .map(|line| run_lab(directory.path(), line));
+    assert_eq!(results, [true; 4]);
+}
+
 #[arpanet_live::needs(root)]
 #[test]
 fn the_lab_starts_several_hosts_at_the_same_time() {
     let directory = tempfile::tempdir().unwrap();
-    let lab = |line: &str| {
-        let mut command = std::process::Command::new(crate::test_lab::BINARY);
-        command.arg("lab").args(line.split(' '));
-        command.env("ARPANET2_LAB_DIR", directory.path().join("lab"));
-        command.output().unwrap().status.success()
-    };
+    let lab = |line: &str| run_lab(directory.path(), line);
     assert!(lab("up --hosts 3"));
     let results = ["kill HOST", "start HOST", "exec HOST true"].map(|line| {
         std::thread::scope(|threads| {

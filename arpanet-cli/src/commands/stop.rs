@@ -157,7 +157,7 @@ fn describe_repositories(context: &CommandContext) -> Option<String> {
         .join(", ");
     (!names.is_empty()).then(|| {
         printable(&format!(
-            "a reset deletes the backups of {names} in {}",
+            "a reset deletes the backups of {names} that this host stores in {}",
             root.display()
         ))
     })

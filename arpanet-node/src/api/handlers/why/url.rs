@@ -1,11 +1,13 @@
 //! Follows a client outside of the cluster through the proxy to the service behind a URL.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use arpanet_client::Diagnosis;
 use arpanet_client::https::{HttpsStatus, UrlStatus, Validity};
+use arpanet_core::cluster::NodeStatus;
 use arpanet_core::conventions::PROXY_SERVICE;
+use arpanet_core::discovery::MemberState;
 use arpanet_core::ingress::{InstanceState, PROXY_PORTS};
 use arpanet_core::why::{StepOutcome, TraceStage, TraceStep};
 use arpanet_core::{Cluster, Result};
@@ -53,14 +55,18 @@ pub(super) async fn diagnose(parts: &NodeParts, from: &str, to: &str) -> Result<
         Some(found) => {
             let port = PROXY_PORTS[usize::from(found.route.is_secure())].number();
             let resolved = timeout(PROBE_TIMEOUT, lookup_host((url.host(), port))).await;
-            let addresses = BTreeSet::from_iter(resolved.into_iter().flatten().flatten());
+            let mut addresses = BTreeSet::from_iter(resolved.into_iter().flatten().flatten());
+            // A name below `localhost` has both loopback addresses. Ingress serves only that of IPv4, which clients try next.
+            if addresses.len() > 1 {
+                addresses.retain(|address| address.ip() != Ipv6Addr::LOCALHOST);
+            }
             first_ip = addresses.iter().find_map(|address| match address.ip() {
                 IpAddr::V4(ip) => Some(ip),
                 IpAddr::V6(_) => None,
             });
             steps.extend(trace(cluster, https, found));
             steps.extend(find_closed_port(parts, found).await);
-            steps.push(probe(url.host(), &addresses).await);
+            steps.push(probe(url.host(), &addresses, &nodes).await);
         }
     }
     let end = steps
@@ -177,7 +183,7 @@ async fn find_closed_port(parts: &NodeParts, found: &UrlStatus) -> Option<TraceS
 }
 
 /// Connects to each address of a host name. Behind NAT, a node might not reach its own public address, so a failure proves nothing.
-async fn probe(host: &str, addresses: &BTreeSet<SocketAddr>) -> TraceStep {
+async fn probe(host: &str, addresses: &BTreeSet<SocketAddr>, nodes: &[NodeStatus]) -> TraceStep {
     if addresses.is_empty() {
         let hint = "give the name an A record with the public address of a node";
         return TraceStep::stops(
@@ -190,11 +196,16 @@ async fn probe(host: &str, addresses: &BTreeSet<SocketAddr>) -> TraceStep {
         let result = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
         (!matches!(result, Ok(Ok(_)))).then_some(address)
     });
-    let failed = join_all(Vec::from_iter(attempts))
-        .await
-        .into_iter()
-        .flatten()
-        .join(", ");
+    let results = join_all(Vec::from_iter(attempts)).await;
+    let failed = Vec::from_iter(results.into_iter().flatten());
+    let has_failed = |endpoint: SocketAddr| failed.iter().any(|it| it.ip() == endpoint.ip());
+    let down = nodes
+        .iter()
+        .find(|node| node.state == MemberState::Down && node.endpoint.is_some_and(has_failed));
+    let hint = match down {
+        Some(node) => format!("{} is down; start its host, or remove its address from the name's records", node.name),
+        None => "check the name's records, the firewall and the node's label arpanet.ingress; behind NAT, only an outside client can test that".to_owned(),
+    };
     match failed.is_empty() {
         true => TraceStep::passes(
             TraceStage::Probe,
@@ -205,8 +216,11 @@ async fn probe(host: &str, addresses: &BTreeSet<SocketAddr>) -> TraceStep {
         ),
         false => TraceStep::unknown(
             TraceStage::Probe,
-            format!("this node cannot connect to {host} at {failed}"),
-            "check the name's records, the firewall and the node's label arpanet.ingress; behind NAT, only an outside client can test that",
+            format!(
+                "this node cannot connect to {host} at {}",
+                failed.iter().join(", ")
+            ),
+            hint,
         ),
     }
 }

@@ -53,8 +53,23 @@ fn deploys_rolls_back_and_restores(reader: &Reader, page: &str) {
     reader.0.lab.power_off("node3");
     let status = || reader.0.lab.try_arpanet2("node1", "status").out;
     wait_for_text("node3 (0.3) is down", status);
+    reader.run(
+        "node1",
+        "cp /etc/hosts records; echo 192.168.8.122 shop.example.com >>/etc/hosts",
+    );
+    let why = reader
+        .0
+        .lab
+        .try_arpanet2("node1", "why https://shop.example.com");
+    assert_contains(&why.err, &["node3 is down"]);
+    reader.run("node1", "cat records >/etc/hosts");
     assert_contains(&follow(reader, page, "restore"), &["Shop 1: apples"]);
     follow(reader, page, "look");
+
+    reader.0.lab.power_on("node3");
+    reader.follow(page, "again");
+    wait_for_all_engines(&reader.0.lab);
+    assert_contains(&follow(reader, page, "deploy"), &["Shop 2: apples"]);
 }
 
 #[arpanet_live::needs(docker, current-docker, clients, conda, python)]
@@ -98,4 +113,9 @@ fn the_lab_needs_no_domain() {
     wait_for_text("Shop 1: no orders", curl);
     assert_contains(&follow(&reader, &page, "order"), &["Shop 1: apples"]);
     assert_contains(&follow(&reader, &page, "deploy"), &["Shop 2: apples"]);
+    reader.run(
+        "node1",
+        "echo ::1 shop.localhost >>/etc/hosts; echo 127.0.0.1 shop.localhost >>/etc/hosts",
+    );
+    follow(&reader, &page, "look");
 }

@@ -38,8 +38,16 @@ class SelectTests(unittest.TestCase):
             self.assertTrue(matching(files, pattern), pattern)
             self.assertLessEqual(set(names), {*GROUPS, "all", "rotation"}, pattern)
 
-    def test_the_quick_tests_exist(self):
-        for line in Path(".ci/quick-tests.txt").read_text().splitlines():
+    def test_the_long_tests_exist(self):
+        files = [Path(name) for name in git("ls-files", "*/tests/*.rs").splitlines()]
+        for line in Path(".ci/long-tests.txt").read_text().splitlines():
+            if line and not line.startswith("#"):
+                module, name = line.replace("::", "/").rsplit("/", 1)
+                texts = [it.read_text() for it in files if re.search(f"/{module}[/.]", str(it))]
+                self.assertTrue(any(f"fn {name}" in text for text in texts), line)
+
+    def test_the_lab_tests_of_the_quick_level_exist(self):
+        for line in Path(".ci/lab-tests.txt").read_text().splitlines():
             if line and not line.startswith("#"):
                 module = Path("testing/arpanet-e2e/tests/lab", line.split("::")[0])
                 files = [*module.parent.glob(f"{module.name}.rs"), *module.rglob("*.rs")]

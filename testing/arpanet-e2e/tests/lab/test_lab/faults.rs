@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use arpanet_lab::StopMode;
 
 use super::output::expect_success;
-use super::{BINARY, TestLab, block_on};
+use super::{BINARY, ProcessOutput, TestLab, block_on};
 
 impl TestLab {
     /// Kills the agent of a host with SIGKILL.
@@ -54,11 +54,16 @@ impl TestLab {
 
     /// Starts a host with `arpanet2 lab start`. Its engine needs the agent to restart containers in cluster networks.
     pub(crate) fn start_with_agent(&self, host: &str) {
+        expect_success(host, "lab start", self.try_start_with_agent(host));
+    }
+
+    /// Like [`start_with_agent`](Self::start_with_agent), for a node that might fail to resume.
+    pub(crate) fn try_start_with_agent(&self, host: &str) -> ProcessOutput {
         let mut command = std::process::Command::new(BINARY);
         command
             .args(["lab", "start", host])
             .env("ARPANET2_LAB_DIR", self.directory.path().join("lab"));
-        expect_success(host, "lab start", command.output().unwrap().into());
+        command.output().unwrap().into()
     }
 
     /// Stops the Docker engine of a host with SIGTERM.

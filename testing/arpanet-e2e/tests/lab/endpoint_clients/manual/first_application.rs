@@ -66,9 +66,12 @@ fn deploys_rolls_back_and_restores(reader: &Reader, page: &str) {
     assert_contains(&follow(reader, page, "restore"), &["Shop 1: apples"]);
     follow(reader, page, "look");
 
-    reader.0.lab.power_on("node3");
+    let start = reader.0.lab.try_start_with_agent("node3");
+    assert_contains(&start.err, &["was removed from its cluster"]);
     reader.follow(page, "again");
+    reader.run("node1", "docker context use default");
     wait_for_all_engines(&reader.0.lab);
+    reader.run("node1", "docker context use arpanet2");
     assert_contains(&follow(reader, page, "deploy"), &["Shop 2: apples"]);
 }
 

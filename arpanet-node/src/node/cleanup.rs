@@ -10,7 +10,7 @@ use crate::dns;
 use crate::docker::network_driver;
 use crate::process::descriptor_store::holder;
 
-/// Undoes all changes that earlier agents made to this host, also those of an agent that crashed: open sockets, Docker networks and keepers, Consul, DNS
+/// Undoes all changes that earlier agents made to this host, also those of an agent that crashed: open sockets, Docker networks, keepers and HTTPS proxies, Consul, DNS
 /// settings of host and containers, links, routes and rules. State files remain, [migrated](crate::state::migration) if necessary.
 ///
 /// The caller must hold the [agent lock](crate::process::lock). A second call does nothing.
@@ -21,7 +21,11 @@ pub async fn clean_up(config: &HostConfig) -> Result<()> {
     crate::state::migration::migrate(&config.paths()).await?;
     drop(holder::take_descriptors(&config.paths()));
     network_driver::remove_driver(config).await?;
-    if let Err(error) = arpanet_endpoint::remove_keepers(&config.docker_config().socket).await {
+    let engine_socket = config.docker_config().socket;
+    if let Err(error) = arpanet_endpoint::remove_proxy_replicas(&engine_socket).await {
+        tracing::warn!(%error, "could not remove the containers arpanet2-https-proxy-* from Docker");
+    }
+    if let Err(error) = arpanet_endpoint::remove_keepers(&engine_socket).await {
         tracing::warn!(%error, "could not remove the containers arpanet2-keeper-* from Docker");
     }
     consul::remove(config).await?;

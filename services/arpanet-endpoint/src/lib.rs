@@ -28,7 +28,7 @@ pub use self::decisions::moves::example::ExampleCluster;
 pub use self::decisions::placement;
 pub use self::endpoint::{Endpoint, EndpointOptions};
 pub use self::inventory::applications::observe_applications;
-pub use self::keepers::remove_keepers;
+pub use self::keepers::{remove_keepers, remove_proxy_replicas};
 pub use self::model::Access;
 #[doc(hidden)]
 pub use self::model::Url;

@@ -11,9 +11,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arpanet_core::blocking::run_blocking;
+use arpanet_core::conventions::PROXY_SERVICE;
 use arpanet_util::file::replace_file_durably;
 use serde_json::{Value, json};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::docker::{Json, Settings, labels, mounts};
 use crate::error::{Error, Fault, Optional, Result};
@@ -191,19 +192,42 @@ pub(crate) async fn remove_orphans(inventories: &Inventories) -> Result<()> {
 /// # Errors
 /// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the engine does not respond, and the other errors of the engine.
 pub async fn remove_keepers(engine_socket: &Path) -> arpanet_core::Result<()> {
-    if !engine_socket.exists() {
+    let Some((engine, _close_on_return)) = open_engine(engine_socket)? else {
         return Ok(());
-    }
-    let route = Route::LocalEngine(Arc::new(LocalHost(engine_socket.to_owned(), None)));
-    let closed = CancellationToken::new();
-    let routes = [route.clone(), route];
-    // Requests to a local engine do not use the address.
-    let engine = Engine::new("0.1".parse()?, "this host", routes, closed.clone());
-    let _close_on_return = closed.drop_guard();
+    };
     for name in names_on(&engine).await? {
         remove(&engine, &name).await?;
     }
     Ok(())
+}
+
+/// Removes the replicas of the cluster's HTTPS proxy from an engine, because they store the keys of all certificates.
+///
+/// It has the conditions and the errors of [`remove_keepers`].
+pub async fn remove_proxy_replicas(engine_socket: &Path) -> arpanet_core::Result<()> {
+    let Some((engine, _close_on_return)) = open_engine(engine_socket)? else {
+        return Ok(());
+    };
+    let label_names = [labels::PROJECT, labels::SERVICE].into_iter();
+    let pairs = label_names.zip(PROXY_SERVICE.split('/'));
+    let wanted = Vec::from_iter(pairs.map(|(label, value)| format!("{label}={value}")));
+    for replica in engine.containers(Selection::Labels(&wanted)).await? {
+        remove(&engine, &replica.name().to_string()).await?;
+    }
+    Ok(())
+}
+
+/// Connects to this host's engine without an endpoint, until the guard is dropped. Returns `None` if its socket does not exist.
+fn open_engine(socket: &Path) -> arpanet_core::Result<Option<(Engine, DropGuard)>> {
+    if !socket.exists() {
+        return Ok(None);
+    }
+    let route = Route::LocalEngine(Arc::new(LocalHost(socket.to_owned(), None)));
+    let closed = CancellationToken::new();
+    let routes = [route.clone(), route];
+    // Requests to a local engine do not use the address.
+    let engine = Engine::new("0.1".parse()?, "this host", routes, closed.clone());
+    Ok(Some((engine, closed.drop_guard())))
 }
 
 async fn names_on(engine: &Engine) -> Result<Vec<String>> {
@@ -213,7 +237,7 @@ async fn names_on(engine: &Engine) -> Result<Vec<String>> {
     Ok(keepers.map(|keeper| keeper.name().to_string()).collect())
 }
 
-/// Removes a keeper with the image and the volumes that were created for it.
+/// Removes a keeper, or another container of the cluster itself, with the image and the volumes that were created for it.
 pub(crate) async fn remove(engine: &Engine, name: &str) -> Result<()> {
     let Some(keeper) = engine.inspect(name).await.unless(Fault::NotFound)? else {
         return Ok(());

@@ -73,6 +73,13 @@ fn deploys_rolls_back_and_restores(reader: &Reader, page: &str) {
     wait_for_all_engines(&reader.0.lab);
     reader.run("node1", "docker context use arpanet2");
     assert_contains(&follow(reader, page, "deploy"), &["Shop 2: apples"]);
+
+    // The resets come before the cluster has removed its idle proxy.
+    reader.run("node1", "cd examples/shop; docker compose down -v");
+    for host in ["node1", "node2", "node3"] {
+        reader.run(host, "arpanet2 reset --yes");
+        assert_eq!(reader.run(host, "docker ps -aq; docker volume ls -q"), "");
+    }
 }
 
 #[arpanet_live::needs(docker, current-docker, clients, conda, python)]

@@ -65,11 +65,13 @@ pub(crate) async fn describe_data(
     let stored = backups::stored_on(&services, node);
     let lists = [
         (
-            "services with a backup wait for its restore instead:".to_owned(),
+            "services with a backup on another host wait for its restore instead:".to_owned(),
             restorable,
         ),
         (
-            format!("the cluster gives up the backups that {name} stores for these services:"),
+            format!(
+                "the cluster gives up only those backups of these services that {name} stores:"
+            ),
             stored,
         ),
     ];

@@ -10,7 +10,7 @@ use super::{ClusterState, Problem, ProblemKind, Subject, abbreviate};
 use crate::DRAINED_REASON;
 
 /// The next step for containers that cannot fail over.
-pub const FAILOVER_HINT: &str = "give a container with data the label `arpanet.backup=daily`; for others, remove the cause, or accept it with `arpanet.failover=false`";
+pub const FAILOVER_HINT: &str = "remove the cause, or accept it with the label `arpanet.failover=false`; if the cause is data, add the label `arpanet.backup=daily`";
 /// The exit codes after success, SIGKILL and SIGTERM. `docker stop` causes one of them.
 const ORDINARY_EXIT_CODES: [i32; 3] = [0, 137, 143];
 

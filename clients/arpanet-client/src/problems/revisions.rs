@@ -33,7 +33,7 @@ fn of_rollback(state: &ClusterState, project: &str, changed: &BTreeSet<String>) 
             format!(
                 "Its compose file still has the rejected version of {names}, unless you have corrected it."
             ),
-            "correct the file or the code, and then run `docker --context arpanet2 compose up -d`",
+            "correct the file or the code, and then run `docker --context arpanet2 compose up -d --build`",
         ),
     };
     let message = format!("project {project} was rolled back");

@@ -74,6 +74,6 @@ pub(in crate::api) fn warn_if_rejected(
         _ => "has",
     };
     Some(format!(
-        "{verb} the version of {service} that a rollback has rejected; correct the compose file, or roll back again"
+        "{verb} the version of {service} that a rollback has rejected; correct the compose file or rebuild its image, or roll back again"
     ))
 }

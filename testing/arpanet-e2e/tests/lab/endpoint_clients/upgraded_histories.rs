@@ -26,7 +26,7 @@ services:
   web: {<<: *service, deploy: {replicas: 2}}
   db: {<<: *service, volumes: ["data:/data"]}
   idle: *service
-  worker: *service
+  worker: {<<: *service, labels: {arpanet.node: "${WORKER_NODE:-node1}"}}
 configs:
   version: {content: "${VERSION}"}
 volumes:
@@ -70,11 +70,13 @@ fn wait_for_revisions(project: &Project, name: &str, expected: &[u64]) {
 }
 
 /// Deploys services of both projects, and waits until all nodes have the revision whose number is `version`.
-fn deploy(project: &Project, entry: &str, services: &[&str], version: u64) {
+///
+/// `shop/worker` runs on `worker_node`. That node stores its revision, whereas the entry node stores that of `blog/worker`.
+fn deploy(project: &Project, entry: &str, worker_node: &str, services: &[&str], version: u64) {
     project.run(
         entry,
         &format!(
-            "VERSION={version} docker compose up -d {}",
+            "VERSION={version} WORKER_NODE={worker_node} docker compose up -d {}",
             services.join(" ")
         ),
     );
@@ -138,15 +140,15 @@ fn services_keep_their_containers_and_histories_and_roll_back_afterwards() {
     let project = &start_release(&previous_release());
     let (lab, unchanged) = (&project.lab, &SERVICES[..3]);
     std::fs::write(project.path("compose.yaml"), APPLICATION).unwrap();
-    deploy(project, "node1", &SERVICES, 1);
+    deploy(project, "node1", "node1", &SERVICES, 1);
     for name in PROJECTS {
         project.run(
             "node1",
             &format!("docker exec {name}-db-1 sh -c 'echo apples >/data/row'"),
         );
     }
-    deploy(project, "node2", &SERVICES, 2);
-    deploy(project, "node3", &["web"], 3);
+    deploy(project, "node2", "node1", &SERVICES, 2);
+    deploy(project, "node3", "node1", &["web"], 3);
     change_run_state(project, "node1", "stop", "idle", 2);
     wait_for_eq(10, || containers(project, &SERVICES).len());
     assert_eq!(running(project, "idle"), 0);
@@ -160,12 +162,17 @@ fn services_keep_their_containers_and_histories_and_roll_back_afterwards() {
     let original = state("node1", unchanged);
     let mut version = 2;
     for upgraded in HOSTS {
-        let before = state("node1", &SERVICES);
+        let mut expected = state("node1", &SERVICES);
         upgrade(lab, upgraded);
         for host in HOSTS {
+            // The previous release does not report the changes that an upgraded node has stored.
+            if host > upgraded {
+                let revisions = expected.1.values_mut().flatten();
+                revisions.for_each(|revision| revision.changes = None);
+            }
             assert_eq!(
                 state(host, &SERVICES),
-                before,
+                expected,
                 "{host}, after the upgrade of {upgraded}"
             );
         }
@@ -173,7 +180,7 @@ fn services_keep_their_containers_and_histories_and_roll_back_afterwards() {
         let entries = [(upgraded, "node3"), ("node3", upgraded)];
         for (entry, other) in entries.into_iter().filter(|_| upgraded != "node3") {
             version += 1;
-            deploy(project, entry, &["worker"], version);
+            deploy(project, entry, other, &["worker"], version);
             assert_version(project, "worker", version);
             wait_for_eq(2, || containers(project, &["worker"]).len());
             change_run_state(project, entry, "stop", "worker", version);
@@ -195,6 +202,8 @@ fn services_keep_their_containers_and_histories_and_roll_back_afterwards() {
     }
     for host in HOSTS {
         assert_eq!(state(host, unchanged), original, "{host}");
+        let latest = history(project, host, "shop/worker").remove(0);
+        assert_eq!(latest.changes.unwrap().variables, ["VERSION"], "{host}");
     }
 
     lab.arpanet2("node3", "rollback shop/worker blog/worker");

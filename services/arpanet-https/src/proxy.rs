@@ -1,6 +1,7 @@
 //! Runs the proxy as a service while the cluster has a URL.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -70,10 +71,29 @@ pub(crate) async fn apply(context: &Context) -> Result<()> {
             .finished()
             .await
     };
-    applied
-        .await
-        .map(drop)
-        .map_err(|error| explain(error, &spec))
+    // A replica without its configuration only fails its health check. Its node withdraws the cause as soon as the replica is removed.
+    let mut load_error = None;
+    let result = tokio::select! {
+        result = applied => result,
+        never = watch_load_errors(context, &mut load_error) => match never {},
+    };
+    result.map(drop).map_err(|error| match load_error {
+        Some(HttpsError { message, hint, .. }) => Error::new(error.kind(), message).with_hint(hint),
+        None => explain(error, &spec),
+    })
+}
+
+/// Stores each new error of a node whose replicas lack their configuration. Runs until it is cancelled.
+async fn watch_load_errors(context: &Context, latest: &mut Option<HttpsError>) -> Infallible {
+    let earlier = context.state();
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        for (source, error) in &context.state().errors {
+            if source != SERVICE_ERROR && !earlier.errors.contains_key(source) {
+                *latest = Some(error.clone());
+            }
+        }
+    }
 }
 
 /// The hints of the service API refer to a spec that the user has not written.

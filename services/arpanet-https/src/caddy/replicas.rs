@@ -102,8 +102,9 @@ impl Loader {
             return false;
         }
         let cause = Error::sanitize(&error.message_with_causes());
-        let message =
-            format!("the proxy on node {node} keeps its earlier routes and certificates: {cause}");
+        let message = format!(
+            "the proxy on node {node} could not load the current routes and certificates: {cause}"
+        );
         tracing::warn!("{message}");
         let hint = format!("check the Docker engine there; {}", proxy::IMAGE_HINT);
         let _ = context

@@ -167,6 +167,23 @@ fn refuses_wrong_labels_and_keeps_applications_apart() {
         1,
         &["could not start from the image arpanet2-lab"],
     );
+    // This image starts, and never gets a configuration.
+    let wrapper =
+        r#"#!/bin/sh\n[ $1 = reload ] || exec caddy2 "$@"\necho Error: unknown module; exit 1"#;
+    let install = "mv /bin/caddy /bin/caddy2; cat >/bin/caddy; chmod +x /bin/caddy";
+    lab.shell(
+        "node1",
+        &format!(
+            "printf '{wrapper}' | docker run -i --name other caddy:2.11.2 sh -ec '{install}'
+            docker commit other other-caddy"
+        ),
+    );
+    lab.expect_error(
+        "node1",
+        "https set --image other-caddy",
+        1,
+        &["could not load", "unknown module"],
+    );
     site.wait_for_page(&ADDRESSES, URL, "version 1");
     wait_for_eq([1; 3], || {
         HOSTS.map(|host| site.containers_on(host, "proxy").len())

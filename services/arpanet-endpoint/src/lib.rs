@@ -3,6 +3,7 @@
 
 // `docs/architecture/services.md` explains these layers, and `tests/layers.rs` has their order.
 mod api;
+mod cleanup;
 
 #[doc(hidden)]
 pub mod data;
@@ -23,12 +24,12 @@ mod volumes;
 
 use arpanet_model::{decisions, docker, error, model};
 
+pub use self::cleanup::{remove_keepers, remove_proxy_replicas};
 #[doc(hidden)]
 pub use self::decisions::moves::example::ExampleCluster;
 pub use self::decisions::placement;
 pub use self::endpoint::{Endpoint, EndpointOptions};
 pub use self::inventory::applications::observe_applications;
-pub use self::keepers::{remove_keepers, remove_proxy_replicas};
 pub use self::model::Access;
 #[doc(hidden)]
 pub use self::model::Url;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 const MODEL_LAYERS: [&str; 4] = ["error", "docker", "model", "decisions"];
 
 /// Each layer may use those before it.
-const LAYERS: [&str; 17] = [
+const LAYERS: [&str; 18] = [
     "error",
     "docker",
     "model",
@@ -25,6 +25,7 @@ const LAYERS: [&str; 17] = [
     "data",
     "api",
     "peers",
+    "cleanup",
     "endpoint",
 ];
 

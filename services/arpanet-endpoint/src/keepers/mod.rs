@@ -7,14 +7,11 @@
 mod idle_program;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
 
 use arpanet_core::blocking::run_blocking;
-use arpanet_core::conventions::PROXY_SERVICE;
 use arpanet_util::file::replace_file_durably;
 use serde_json::{Value, json};
-use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::docker::{Json, Settings, labels, mounts};
 use crate::error::{Error, Fault, Optional, Result};
@@ -23,8 +20,8 @@ use crate::inventory::{Inventories, Owner};
 use crate::model::stable_hash;
 use crate::transport::response::full_body;
 use crate::transport::{
-    Engine, JsonLines, LocalHost, LocalLock, Parameters, RemovalOptions, Request, Route, Selection,
-    Site, outlast_prunes,
+    Engine, JsonLines, LocalLock, Parameters, RemovalOptions, Request, Selection, Site,
+    outlast_prunes,
 };
 
 /// The value of [`labels::KEEPER`] for a keeper with an image of its own. That image is removed
@@ -185,52 +182,8 @@ pub(crate) async fn remove_orphans(inventories: &Inventories) -> Result<()> {
     Ok(())
 }
 
-/// Removes the idle containers with which an endpoint protects images and volumes from a prune. That endpoint must have stopped.
-///
-/// Does nothing if the engine's socket does not exist. A second call does nothing.
-///
-/// # Errors
-/// [`Unavailable`](arpanet_core::ErrorKind::Unavailable) if the engine does not respond, and the other errors of the engine.
-pub async fn remove_keepers(engine_socket: &Path) -> arpanet_core::Result<()> {
-    let Some((engine, _close_on_return)) = open_engine(engine_socket)? else {
-        return Ok(());
-    };
-    for name in names_on(&engine).await? {
-        remove(&engine, &name).await?;
-    }
-    Ok(())
-}
-
-/// Removes the replicas of the cluster's HTTPS proxy from an engine, because they store the keys of all certificates.
-///
-/// It has the conditions and the errors of [`remove_keepers`].
-pub async fn remove_proxy_replicas(engine_socket: &Path) -> arpanet_core::Result<()> {
-    let Some((engine, _close_on_return)) = open_engine(engine_socket)? else {
-        return Ok(());
-    };
-    let label_names = [labels::PROJECT, labels::SERVICE].into_iter();
-    let pairs = label_names.zip(PROXY_SERVICE.split('/'));
-    let wanted = Vec::from_iter(pairs.map(|(label, value)| format!("{label}={value}")));
-    for replica in engine.containers(Selection::Labels(&wanted)).await? {
-        remove(&engine, &replica.name().to_string()).await?;
-    }
-    Ok(())
-}
-
-/// Connects to this host's engine without an endpoint, until the guard is dropped. Returns `None` if its socket does not exist.
-fn open_engine(socket: &Path) -> arpanet_core::Result<Option<(Engine, DropGuard)>> {
-    if !socket.exists() {
-        return Ok(None);
-    }
-    let route = Route::LocalEngine(Arc::new(LocalHost(socket.to_owned(), None)));
-    let closed = CancellationToken::new();
-    let routes = [route.clone(), route];
-    // Requests to a local engine do not use the address.
-    let engine = Engine::new("0.1".parse()?, "this host", routes, closed.clone());
-    Ok(Some((engine, closed.drop_guard())))
-}
-
-async fn names_on(engine: &Engine) -> Result<Vec<String>> {
+/// Returns the names of all keepers of an engine.
+pub(crate) async fn names_on(engine: &Engine) -> Result<Vec<String>> {
     let selection = Selection::Labels(&[labels::KEEPER.to_owned()]);
     let containers = engine.containers(selection).await?;
     let keepers = containers.iter().filter(|listed| listed.is_keeper());

@@ -69,9 +69,7 @@ pub(crate) async fn describe_data(
             restorable,
         ),
         (
-            format!(
-                "the cluster gives up only those backups of these services that {name} stores:"
-            ),
+            format!("these services lose the backups that {name} stores, and keep all others:"),
             stored,
         ),
     ];

@@ -240,11 +240,14 @@ async fn ignores_processes_with_a_reused_pid(fixture: ProcessFixture) {
     wait_until_reaped(shim).await;
     // The ids of the shim and the init process now belong to another process.
     let mut other = Command::new("sleep").arg("1000").spawn().unwrap();
-    for (file, pid) in [("status.json", "/init/pid"), ("shim.lock", "/pid")] {
+    for (file, pointer) in [("status.json", "/init"), ("shim.lock", "")] {
         let path = fixture.state_dir().join("w1").join(file);
         let mut json: serde_json::Value =
             serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
-        *json.pointer_mut(pid).unwrap() = other.id().into();
+        let process = json.pointer_mut(pointer).unwrap();
+        process["pid"] = other.id().into();
+        // Start times count ticks of 10 ms. A real reuse of an id takes longer, but this test can fit into one tick.
+        process["start_time"] = (process["start_time"].as_u64().unwrap() - 1).into();
         fs::write(&path, json.to_string()).unwrap();
     }
     let runtime = fixture.open_runtime().await;

@@ -21,6 +21,8 @@ const TCP_BUFFER_BYTES: usize = 128 << 10;
 const WARM_UP: Duration = Duration::from_millis(300);
 /// Time limit for a connection and for received data.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// If a host of Swarm misses the announcement of a container, it learns of it in a full sync. That runs every 30 s, with a random host.
+const PATH_TIMEOUT: Duration = Duration::from_secs(130);
 const SMALL_DATAGRAM: [u8; 64] = [0; 64];
 /// The default payload of `ping`.
 const PING: [u8; 56] = [0; 56];
@@ -156,19 +158,12 @@ fn udp_sockets(path: &TrafficPath) -> Outcome<(UdpSocket, UdpSocket)> {
     Ok((client, server))
 }
 
-/// Waits until datagrams pass in both directions. Swarm's hosts learn of each other's containers after their start.
-fn wait_for_path(path: &TrafficPath) -> Outcome<()> {
-    let (client, server) = udp_sockets(path)?;
-    retry(4 * TIMEOUT, || {
-        client.send(&PING)?;
-        server.send_to(&PING, server.recv_from(&mut { PING })?.1)?;
-        Ok(client.recv(&mut { PING }).map(drop)?)
-    })
+/// Returns the median round-trip time of datagrams, in microseconds. Begins again if a datagram is lost.
+pub(crate) fn measure_round_trip(path: &TrafficPath, count: usize) -> Outcome<f64> {
+    retry(PATH_TIMEOUT, || median_round_trip(path, count))
 }
 
-/// Returns the median round-trip time of datagrams, in microseconds.
-pub(crate) fn measure_round_trip(path: &TrafficPath, count: usize) -> Outcome<f64> {
-    wait_for_path(path)?;
+fn median_round_trip(path: &TrafficPath, count: usize) -> Outcome<f64> {
     let (client, server) = udp_sockets(path)?;
     let mut times = thread::scope(|scope| -> io::Result<Vec<f64>> {
         scope.spawn(move || {

@@ -71,7 +71,8 @@ pub(crate) async fn apply(context: &Context) -> Result<()> {
             .finished()
             .await
     };
-    // A replica without its configuration only fails its health check. Its node withdraws the cause as soon as the replica is removed.
+    // If a replica cannot load its configuration, the deploy reports only a failed health check.
+    // The replica's node publishes the cause, but deletes it when the rollback removes the replica. So read it during the deploy.
     let mut load_error = None;
     let result = tokio::select! {
         result = applied => result,
@@ -83,7 +84,7 @@ pub(crate) async fn apply(context: &Context) -> Result<()> {
     })
 }
 
-/// Stores each new error of a node whose replicas lack their configuration. Runs until it is cancelled.
+/// Sets `latest` whenever a node fails to load the configuration. Ignores nodes that were already failing. Runs until it is cancelled.
 async fn watch_load_errors(context: &Context, latest: &mut Option<HttpsError>) -> Infallible {
     let earlier = context.state();
     loop {

@@ -21,7 +21,7 @@ const TCP_BUFFER_BYTES: usize = 128 << 10;
 const WARM_UP: Duration = Duration::from_millis(300);
 /// Time limit for a connection and for received data.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// If a host of Swarm misses the announcement of a container, it learns of it in a full sync. That runs every 30 s, with a random host.
+/// Time limit until datagrams pass. A host of Swarm might learn of a container only in a full sync, which runs every 30 s with a random host.
 const PATH_TIMEOUT: Duration = Duration::from_secs(130);
 const SMALL_DATAGRAM: [u8; 64] = [0; 64];
 /// The default payload of `ping`.

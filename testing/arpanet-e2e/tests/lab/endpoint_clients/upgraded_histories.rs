@@ -165,7 +165,7 @@ fn services_keep_their_containers_and_histories_and_roll_back_afterwards() {
         let mut expected = state("node1", &SERVICES);
         upgrade(lab, upgraded);
         for host in HOSTS {
-            // The previous release does not report the changes that an upgraded node has stored.
+            // The hosts after `upgraded` still run the previous release, whose history lacks the field `changes`.
             if host > upgraded {
                 let revisions = expected.1.values_mut().flatten();
                 revisions.for_each(|revision| revision.changes = None);

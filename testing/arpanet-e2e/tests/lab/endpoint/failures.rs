@@ -84,6 +84,8 @@ fn keeps_the_data_of_a_lost_host() {
     let lab = &cluster.0;
     let on_node3 = "-l arpanet.node=node3 --restart always";
     cluster.run("node1", "web", on_node3);
+    let label = r#"{{index .Config.Labels "arpanet.placement.id"}}"#;
+    let web_key = lab.run_args("node3", &[DOCKER, "inspect", "-f", label, "web"]);
     let events = "--context arpanet2 events --format '{{.Action}} {{.Actor.Attributes.name}}'";
     lab.shell("node1", &format!("{DOCKER} {events} >/run/events 2>&1 &"));
     cluster.run("node1", "db", &format!("{on_node3} -v data:/v"));
@@ -113,6 +115,10 @@ fn keeps_the_data_of_a_lost_host() {
     );
     cluster.refuses("node1", "docker rm web", &["can still be running"]);
     cluster.sh("node1", "docker rm -f web");
+    // The command waits only for the disk of node1. The other nodes write the removal in the background.
+    wait_for_text(&web_key, || {
+        lab.run("node2", "cat /var/lib/arpanet2/endpoint-nodes/0.1.json")
+    });
 
     // The removal and the location of the volume survive a power failure of all nodes.
     lab.power_off("node1");

@@ -68,6 +68,8 @@ fn a_connection_survives_a_partition_and_is_reset_after_a_failover() {
     });
     lab.cut(host);
     wait_for_reset(&stream);
+    // The successor takes over the address before it gets the name.
+    wait_for_success(|| lab.try_docker(other, "container inspect cache"));
 
     // A connection to the former address has passed the redirect in the client.
     let (_, _, _successor) = open(&cluster, other, "cache");

@@ -23,7 +23,12 @@ fn gossip_keys(lab: &TestLab) -> Vec<(String, String)> {
 
 /// Waits until a new key has replaced the previous one on this number of nodes, and returns it.
 fn wait_for_rotation(lab: &TestLab, previous: &str, nodes: &str) -> String {
-    let keys = || gossip_keys(lab);
+    // A further query could fail, or list the keys of the next rotation.
+    let mut last_keys = Vec::new();
+    let keys = || {
+        last_keys = gossip_keys(lab);
+        last_keys.clone()
+    };
     let elapsed = wait_for_within(
         "one new key",
         ROTATION_TIMEOUT,
@@ -31,7 +36,7 @@ fn wait_for_rotation(lab: &TestLab, previous: &str, nodes: &str) -> String {
         |keys| matches!(&keys[..], [(key, count)] if key != previous && count == nodes),
     );
     eprintln!("the previous key was removed after {elapsed:.1?}");
-    gossip_keys(lab).remove(0).0
+    last_keys.remove(0).0
 }
 
 /// Waits until the Consul agent of a host reports this number of reachable nodes, including itself.

@@ -87,6 +87,8 @@ fn recovers_from_a_power_failure_in_any_order() {
 #[test]
 fn resolves_services_without_a_leader() {
     let lab = start_three_servers();
+    // The remaining server cannot learn of the service after the others have stopped.
+    lab.wait_for_addresses("node3", "web", 1);
     let servers = ["node1", "node2"].map(|host| (host, consul_pid(&lab, host)));
     let send_signal = |signal: &str| {
         for (host, pid) in servers {

@@ -139,6 +139,10 @@ fn checks_docker_containers() {
     ] {
         lab.docker("node1", &format!("exec s1 {command}"));
         lab.wait_for_addresses("node2", "shop", count);
+        // DNS also returns a starting container, and a check that has never passed ignores failures for 30 seconds.
+        if count == 1 {
+            wait_for_eq("passing", || health(&lab, "s1")["state"].clone());
+        }
     }
     let reason = health(&lab, "s1")["why"].clone();
     assert_eq!(reason, "the container engine's health check fails");

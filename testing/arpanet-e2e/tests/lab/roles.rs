@@ -111,8 +111,10 @@ fn clients_replace_their_lost_server() {
     let web = lab.wait_for_addresses("node2", "web", 1);
     lab.power_off("node1");
     lab.power_off("node4");
-    for (host, lost) in [("node2", "node1"), ("node2", "node4"), ("node3", "node1")] {
-        wait_for_state(&lab, host, lost, "down");
+    for host in ["node2", "node3"] {
+        for lost in ["node1", "node4"] {
+            wait_for_state(&lab, host, lost, "down");
+        }
     }
     let recover = "promote node2 --recover";
     for line in ["forget node1", "rekey", "passwd Pears", "promote node3"] {

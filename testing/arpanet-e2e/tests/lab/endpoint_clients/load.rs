@@ -56,8 +56,18 @@ impl Load {
         let read = |log| std::fs::read_to_string(log).unwrap();
         let lengths = Vec::from_iter(self.0.iter().map(|it| read(&it.1).len()));
         for ((command, log), length) in self.0.iter().zip(lengths) {
-            wait_for(command, || read(log).len(), |it| *it > length);
-            let text = read(log);
+            let mut text = String::new();
+            // curl writes the text of `-w` to stderr one character at a time, so a read can end within `version`.
+            wait_for(
+                command,
+                || {
+                    text = read(log);
+                    let rest = text.rsplit('\n').next().unwrap_or_default();
+                    let is_cut = !rest.is_empty() && "version".starts_with(rest);
+                    (text.len(), is_cut)
+                },
+                |&(current, is_cut)| current > length && !is_cut,
+            );
             let failures = Vec::from_iter(text.lines().filter(|it| !it.starts_with("version ")));
             assert!(failures.is_empty(), "{step}: {command}: {failures:#?}");
         }

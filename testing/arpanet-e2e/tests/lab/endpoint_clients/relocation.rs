@@ -61,6 +61,8 @@ fn containers_move_without_a_failed_request_and_fail_over() {
         &shop,
         &[("node2", curl("121:8080")), ("node2", curl("120:8081"))],
     );
+    // A node acknowledges a change of another one at once, but applies it only in its next reconciliation.
+    let node2_sees_drain = || lab.arpanet2("node2", "nodes").contains("drained");
     for host in HOSTS {
         let output = lab.arpanet2("node3", &format!("drain {host} --move"));
         assert_contains(&output, &["moved", "is drained"]);
@@ -72,6 +74,7 @@ fn containers_move_without_a_failed_request_and_fail_over() {
             shop.containers_on(host, "web").len() + shop.containers_on(host, "cache").len(),
             0
         );
+        wait_for_eq(true, node2_sees_drain);
         lab.expect_error(
             "node2",
             &format!("move shop-web-1 --to {host}"),
@@ -79,6 +82,7 @@ fn containers_move_without_a_failed_request_and_fail_over() {
             &["is drained"],
         );
         lab.arpanet2("node3", &format!("undrain {host}"));
+        wait_for_eq(false, node2_sees_drain);
     }
     lab.arpanet2("node2", "rebalance");
     lab.arpanet2("node2", "move shop-cache-1 --to node1");

@@ -104,8 +104,14 @@ impl Shop {
     #[track_caller]
     fn orders(&self, host: &str) -> String {
         let query = format!("{QUERY} \"select string_agg(item, ' ') from orders\"");
-        wait_for_success(|| self.try_run(host, &query));
-        self.run(host, &query)
+        let mut orders = String::new();
+        // A second query could fail, because runc refuses an exec while a backup pauses the database.
+        wait_for_success(|| {
+            let output = self.try_run(host, &query);
+            orders.clone_from(&output.out);
+            output
+        });
+        orders
     }
 
     /// Makes a backup, and returns its id.

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::endpoint_exports::hide_top_layer;
 use crate::test_lab::{DOCKER, ProcessOutput, TestLab, assert_contains, check_error};
-use crate::waiting::{wait_for, wait_for_eq, wait_for_text};
+use crate::waiting::{wait_for, wait_for_eq, wait_for_success, wait_for_text};
 
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
 /// The size of a layer that all versions of the image share.
@@ -69,7 +69,7 @@ fn nodes_remove_the_copies_that_they_no_longer_need() {
         [0, 1, 2].map(|index| count(HOSTS[index]) - before[index])
     });
     for host in &HOSTS[1..] {
-        let tags = lab.docker(host, "images --format {{.Repository}}:{{.Tag}}");
+        let tags = engine_images(&lab, host);
         assert!(
             tags.contains("web:latest") && tags.contains("app:2") && !tags.contains("app:1"),
             "{tags}"
@@ -128,9 +128,17 @@ fn image_id(lab: &TestLab, host: &str, name: &str) -> String {
 }
 
 /// Returns the ids and tags of all images of one engine.
+///
+/// With the containerd image store, the list can fail while the node removes an unused copy.
+#[track_caller]
 fn engine_images(lab: &TestLab, host: &str) -> String {
-    let list = "images --format {{.ID}},{{.Repository}}";
-    lab.shell(host, &format!("{DOCKER} {list} | sort"))
+    let mut images = String::new();
+    wait_for_success(|| {
+        let output = lab.try_docker(host, "images --format {{.ID}},{{.Repository}}:{{.Tag}}");
+        images.clone_from(&output.out);
+        output
+    });
+    images
 }
 
 /// A node removes its unused copies in the background, so the list can also get shorter.

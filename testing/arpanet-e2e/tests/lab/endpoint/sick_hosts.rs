@@ -2,7 +2,7 @@
 
 use super::Cluster;
 use crate::test_lab::{TestLab, assert_contains};
-use crate::waiting::{TIMEOUT, wait_for_within};
+use crate::waiting::{TIMEOUT, wait_for_text, wait_for_within};
 
 impl Cluster {
     #[track_caller]
@@ -27,7 +27,10 @@ impl Cluster {
 fn a_hung_engine_is_reported_and_avoided_while_its_containers_are_listed() {
     let cluster = Cluster::with(TestLab::start_with_current_docker(3));
     let lab = &cluster.0;
-    cluster.run("node1", "web", "-l arpanet.node=node3 -l proxy.rule=web");
+    let labels = "-l arpanet.node=node3 -l arpanet.service=web -l proxy.rule=web";
+    cluster.run("node1", "web", labels);
+    // A start returns before its node has read the new state, and a frozen engine would not report that any more.
+    wait_for_text("1/1", || lab.arpanet2("node1", "services --containers"));
     for (process, problem) in [
         ("/run/docker.pid", "has a frozen engine"),
         (

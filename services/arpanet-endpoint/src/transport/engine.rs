@@ -10,6 +10,7 @@ use arpanet_core::application::EngineFault;
 use arpanet_core::task::spawn_boxed;
 use bytes::Bytes;
 use hyper::header::LOCATION;
+use hyper::{Method, StatusCode};
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::pool::Pool;
 use super::response::{check_status, read_body};
+use super::retry::ATTEMPTS;
 use super::{Recent, Request, Response, Route};
 use crate::docker::ApiVersions;
 use crate::error::{Error, Fault, Result};
@@ -36,6 +38,8 @@ const AGENT_ROUTES: [&str; 9] = [
     "images/identify",
     "replacement/handover",
 ];
+/// With the containerd image store, these routes respond with 404 if an image is removed meanwhile. They are then requested again.
+const IMAGE_LISTS: [&str; 2] = ["/images/json", "/system/df"];
 /// A client that only reads does not wait for an engine that lets a request, and then a ping, wait for this time each.
 const PATIENCE: Duration = Duration::from_millis(750);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -87,7 +91,19 @@ impl Engine {
     }
 
     /// Sends a request to the engine, or to the endpoint if its path has [`PEER_PREFIX`]. An error status is no error here.
-    pub(crate) async fn send(&self, mut request: Request) -> Result<Response> {
+    pub(crate) async fn send(&self, request: Request) -> Result<Response> {
+        if request.method == Method::GET && IMAGE_LISTS.contains(&request.path.as_str()) {
+            for _ in 1..ATTEMPTS {
+                let response = self.send_once(request.head()).await?;
+                if response.status() != StatusCode::NOT_FOUND {
+                    return Ok(response);
+                }
+            }
+        }
+        self.send_once(request).await
+    }
+
+    async fn send_once(&self, mut request: Request) -> Result<Response> {
         if self.is_stalled.load(Ordering::Relaxed) {
             return Err(self.unreachable(&"an earlier request has timed out"));
         }

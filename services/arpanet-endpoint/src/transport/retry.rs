@@ -13,7 +13,7 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a step is repeated whose objects a prune removes before they are in use. Each attempt has a chance, however often prunes run.
 pub(crate) const RACE_TIME: Duration = Duration::from_secs(20);
 pub(crate) const RACE_INTERVAL: Duration = Duration::from_millis(50);
-const ATTEMPTS: usize = 8;
+pub(super) const ATTEMPTS: usize = 8;
 
 impl Site {
     /// Whether an unreachable node can be restarting, given since when the caller waits for it.

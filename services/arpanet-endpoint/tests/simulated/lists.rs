@@ -1,4 +1,4 @@
-//! The merged list of containers has the order and the filters of one engine.
+//! The merged lists are complete, and have the order and the filters of one engine.
 
 use arpanet_testkit::engine::filters;
 use serde_json::{Value, json};
@@ -41,6 +41,21 @@ async fn lists_the_containers_of_one_second_in_the_order_of_their_creation() {
         assert_eq!(listed.unwrap(), expected, "{options} {filter}");
     }
     assert!(names(filters(&json!({"since": ["other"]}))).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_list_of_images_is_complete_while_an_engine_removes_an_image() {
+    let cluster = SimulatedCluster::start().await;
+    let (docker, engine) = (cluster.docker(0), &cluster.hosts[1].engine);
+    let id = format!("sha256:{}", "7".repeat(64));
+    let image = json!({"Id": id, "RepoTags": ["rare:1"], "Created": 1});
+    engine.state().images.insert(id, image);
+    let complete = docker.send("GET /images/json").await.unwrap();
+    assert!(complete.to_string().contains("rare:1"), "{complete}");
+
+    engine.state().failing_image_lists = 3;
+    assert_eq!(docker.send("GET /images/json").await.unwrap(), complete);
+    assert_eq!(engine.state().failing_image_lists, 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -72,6 +72,10 @@ impl EngineState {
     ) -> Outcome {
         let missing = |name: &str| (404, format!("No such image: {name}"));
         match (method, path) {
+            ("GET", ["json"]) if self.failing_image_lists > 0 => {
+                self.failing_image_lists -= 1;
+                Err((404, "NotFound: content digest: not found".to_owned()))
+            }
             ("GET", ["json"]) => Ok((200, self.images.values().cloned().collect())),
             ("GET", [name @ .., "json"]) => {
                 let name = name.join("/");

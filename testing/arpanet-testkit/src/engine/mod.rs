@@ -94,6 +94,8 @@ pub struct EngineState {
     pub root: Option<PathBuf>,
     /// Whether the removals of containers fail, like those that are already in progress.
     pub refuses_removals: bool,
+    /// The number of further lists of images that fail, as they do in the containerd image store during the removal of an image.
+    pub failing_image_lists: usize,
     /// A volume whose removal fails, as if a disk were mounted at its directory.
     pub busy_volume: Option<String>,
     /// The time that each creation of a container takes, as if its image had to be copied first.
@@ -148,6 +150,7 @@ impl FakeEngine {
             removed_data: Vec::new(),
             root: None,
             refuses_removals: false,
+            failing_image_lists: 0,
             busy_volume: None,
             registry_credentials: None,
             registry_addresses: BTreeMap::new(),

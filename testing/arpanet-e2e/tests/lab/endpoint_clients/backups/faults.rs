@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::super::project::Compose;
 use super::{Shop, UP};
-use crate::test_lab::assert_contains;
+use crate::test_lab::{DOCKER, assert_contains};
 use crate::waiting::{TIMEOUT, wait_for, wait_for_success, wait_for_within};
 
 /// Gives the next backup a first pass, and a long last one. restic reads a changed file completely, also its holes.
@@ -19,33 +19,37 @@ impl Shop {
         );
     }
 
-    fn is_paused(&self, host: &str) -> bool {
+    /// Returns the file with the state of the database's freezer, in either version of control groups.
+    fn freezer(&self, host: &str) -> String {
         let id = self.lab.docker(host, "inspect -f {{.Id}} shop-db-1");
         let files = format!(
             "/sys/fs/cgroup/freezer/*/{id}/freezer.state /sys/fs/cgroup/*/{id}/cgroup.freeze"
         );
-        let state = self
-            .lab
-            .shell(host, &format!("cat {files} 2>/dev/null | head -n 1"));
-        assert_ne!(state, "");
+        let first = format!("for file in {files}; do [ ! -e $file ] || break; done; echo $file");
+        self.lab.shell(host, &first)
+    }
+
+    fn is_paused(&self, host: &str) -> bool {
+        let state = self.lab.run(host, &format!("cat {}", self.freezer(host)));
         ["FROZEN", "1"].contains(&&*state)
     }
 
-    /// Returns the arguments of the restic that runs on a host.
-    fn restic_on(&self, host: &str) -> String {
-        self.lab.docker(
-            host,
-            "ps --no-trunc -f name=keeper-backup --format {{.Command}}",
-        )
+    /// Runs `action` on a host as soon as `condition` succeeds there.
+    ///
+    /// A step of a backup can take less than a second, so the intervals of [`wait_for`] would miss it.
+    #[track_caller]
+    fn catch_step(&self, host: &str, condition: &str, action: &str) {
+        let script = format!("until {condition}; do sleep 0.02; done; {action}");
+        self.lab
+            .run_args(host, &["timeout", "120", "sh", "-c", &script]);
     }
 
+    /// Waits until a host runs restic with this argument.
+    #[track_caller]
     fn wait_for_restic(&self, host: &str, argument: &str) {
-        wait_for_within(
-            argument,
-            TIMEOUT * 4,
-            || self.restic_on(host),
-            |command| command.contains(argument),
-        );
+        let list = "ps --no-trunc -f name=keeper-backup --format {{.Command}}";
+        let runs = format!("{DOCKER} {list} | grep -qF -e {argument}");
+        self.catch_step(host, &runs, "");
     }
 
     /// Waits until a backup succeeds, and checks that an earlier one is still listed.
@@ -82,15 +86,18 @@ fn a_pause_ends_with_its_agent_or_its_limit() {
     let (shop, first) = start();
     let lab = &shop.lab;
     shop.run("node1", GROW);
+    let is_frozen = format!("grep -qx -e FROZEN -e 1 {}", shop.freezer("node3"));
     shop.begin("node1", "backups create shop/db");
-    wait_for_within(
-        "the pause",
-        TIMEOUT * 4,
-        || shop.is_paused("node3"),
-        |is_paused| *is_paused,
-    );
+    // The pause lasts until its limit, because a stopped restic does not finish.
+    let stop_restic = "kill -STOP $(grep -lsx restic /proc/[0-9]*/comm | cut -d/ -f3)";
+    shop.catch_step("node3", &is_frozen, stop_restic);
     // The cluster does not notice a pause.
     lab.arpanet2("node2", "status --check");
+    assert_contains(
+        &shop.try_run("node1", "docker exec shop-db-1 true 2>&1").out,
+        &["paused container"],
+    );
+    assert!(shop.is_paused("node3"));
     lab.kill_agent("node3");
     wait_for(
         "the end of the pause",

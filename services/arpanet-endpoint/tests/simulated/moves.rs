@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use arpanet_core::relocation::{MoveGoal, MoveRequest};
+use arpanet_testkit::engine::IMAGE;
 use serde_json::json;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -275,6 +276,19 @@ async fn a_container_soon_runs_again_if_any_node_of_its_move_is_cut_off() {
         sleep(Duration::from_secs(30)).await;
         assert_eq!(cluster.layout().concat(), "job", "{victim}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn moves_a_container_that_no_inventory_has_yet() {
+    let cluster = SimulatedCluster::start().await;
+    // Nodes trust the inventory of another one only after it has been up for a while.
+    sleep(Duration::from_secs(60)).await;
+    let (docker, body) = (cluster.docker(0), json!({"Image": IMAGE}));
+    docker.create("new", &body).await.unwrap();
+    let target = (cluster.hosts_of("new")[0] + 1) % 3;
+
+    let events = cluster.relocate(2, cluster.to("new", target), false).await;
+    assert_eq!(cluster.hosts_of("new"), [target], "{events:?}");
 }
 
 #[tokio::test(start_paused = true)]

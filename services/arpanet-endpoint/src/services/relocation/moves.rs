@@ -318,7 +318,7 @@ impl Job {
         let service = source.inspect(id).await?.unit();
         let arrival = source.ask(SendContainer::with(id, target.node)).await?;
         let mut driver = Driver::lock(inventories, service.clone()).await?;
-        let members = driver.members().await?;
+        let members = driver.members_including(source.node).await?;
         let is_settled = members.iter().all(|member| member.place == Place::Current);
         let Some(member) = members.iter().find(|member| member.id == id && is_settled) else {
             let error = Error::conflict(format!("{service} is in the middle of a deploy"));

@@ -132,6 +132,12 @@ impl<'a> Driver<'a> {
         self.list(false).await
     }
 
+    /// Same as [`members`](Self::members), and also asks this node. Its inventory can lack a container that was just created.
+    pub(crate) async fn members_including(&mut self, node: NodeAddr) -> Result<Vec<Member>> {
+        self.listing.expected.insert(node);
+        self.members().await
+    }
+
     /// Another task can have changed the service while the lock was lost. So that is taken again before each list.
     async fn list(&mut self, is_thorough: bool) -> Result<Vec<Member>> {
         if self.lease.is_lost() {

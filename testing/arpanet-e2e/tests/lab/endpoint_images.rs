@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::endpoint_exports::hide_top_layer;
 use crate::test_lab::{DOCKER, ProcessOutput, TestLab, assert_contains, check_error};
-use crate::waiting::{wait_for, wait_for_eq, wait_for_success, wait_for_text};
+use crate::waiting::{wait_for, wait_for_eq, wait_for_output, wait_for_text};
 
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
 /// The size of a layer that all versions of the image share.
@@ -132,13 +132,7 @@ fn image_id(lab: &TestLab, host: &str, name: &str) -> String {
 /// With the containerd image store, the list can fail while the node removes an unused copy.
 #[track_caller]
 fn engine_images(lab: &TestLab, host: &str) -> String {
-    let mut images = String::new();
-    wait_for_success(|| {
-        let output = lab.try_docker(host, "images --format {{.ID}},{{.Repository}}:{{.Tag}}");
-        images.clone_from(&output.out);
-        output
-    });
-    images
+    wait_for_output(|| lab.try_docker(host, "images --format {{.ID}},{{.Repository}}:{{.Tag}}"))
 }
 
 /// A node removes its unused copies in the background, so the list can also get shorter.

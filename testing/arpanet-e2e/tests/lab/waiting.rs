@@ -53,6 +53,18 @@ pub(crate) fn wait_for_success(mut command: impl FnMut() -> ProcessOutput) {
     repeat_query("success", TIMEOUT, &mut command, &ProcessOutput::is_success);
 }
 
+/// Like [`wait_for_success`], and returns the standard output of the successful run.
+#[track_caller]
+pub(crate) fn wait_for_output(mut command: impl FnMut() -> ProcessOutput) -> String {
+    let mut last = String::new();
+    wait_for_success(|| {
+        let output = command();
+        last.clone_from(&output.out);
+        output
+    });
+    last
+}
+
 /// Like [`wait_for`], with another time limit.
 #[track_caller]
 pub(crate) fn wait_for_within<T: Debug>(

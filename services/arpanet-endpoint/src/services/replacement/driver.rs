@@ -132,7 +132,7 @@ impl<'a> Driver<'a> {
         self.list(false).await
     }
 
-    /// Same as [`members`](Self::members), and also asks this node. Its inventory can lack a container that was just created.
+    /// Same as [`members`](Self::members), but always asks the engine of `node`, whose inventory can lack a new container.
     pub(crate) async fn members_including(&mut self, node: NodeAddr) -> Result<Vec<Member>> {
         self.listing.expected.insert(node);
         self.members().await

@@ -20,7 +20,7 @@ impl Shop {
     }
 
     /// Returns the file with the state of the database's freezer, in either version of control groups.
-    fn freezer(&self, host: &str) -> String {
+    fn freezer_file(&self, host: &str) -> String {
         let id = self.lab.docker(host, "inspect -f {{.Id}} shop-db-1");
         let files = format!(
             "/sys/fs/cgroup/freezer/*/{id}/freezer.state /sys/fs/cgroup/*/{id}/cgroup.freeze"
@@ -30,7 +30,9 @@ impl Shop {
     }
 
     fn is_paused(&self, host: &str) -> bool {
-        let state = self.lab.run(host, &format!("cat {}", self.freezer(host)));
+        let state = self
+            .lab
+            .run(host, &format!("cat {}", self.freezer_file(host)));
         ["FROZEN", "1"].contains(&&*state)
     }
 
@@ -86,7 +88,7 @@ fn a_pause_ends_with_its_agent_or_its_limit() {
     let (shop, first) = start();
     let lab = &shop.lab;
     shop.run("node1", GROW);
-    let is_frozen = format!("grep -qx -e FROZEN -e 1 {}", shop.freezer("node3"));
+    let is_frozen = format!("grep -qx -e FROZEN -e 1 {}", shop.freezer_file("node3"));
     shop.begin("node1", "backups create shop/db");
     // The pause lasts until its limit, because a stopped restic does not finish.
     let stop_restic = "kill -STOP $(grep -lsx restic /proc/[0-9]*/comm | cut -d/ -f3)";

@@ -14,7 +14,7 @@ use super::HOSTS;
 use super::project::{Compose, Project, conda_program};
 use crate::pages::block;
 use crate::test_lab::{BINARY, ProcessOutput};
-use crate::waiting::{TIMEOUT, wait_for_success, wait_for_within};
+use crate::waiting::{TIMEOUT, wait_for_output, wait_for_within};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../fixtures");
 const GUIDE: &str = include_str!("../../../../../../docs/guides/data.md");
@@ -104,14 +104,8 @@ impl Shop {
     #[track_caller]
     fn orders(&self, host: &str) -> String {
         let query = format!("{QUERY} \"select string_agg(item, ' ') from orders\"");
-        let mut orders = String::new();
-        // A second query could fail, because runc refuses an exec while a backup pauses the database.
-        wait_for_success(|| {
-            let output = self.try_run(host, &query);
-            orders.clone_from(&output.out);
-            output
-        });
-        orders
+        // The query also fails while a backup pauses the database.
+        wait_for_output(|| self.try_run(host, &query))
     }
 
     /// Makes a backup, and returns its id.

@@ -101,8 +101,9 @@ fn no_request_fails(shop: &Shop) {
             let deploy =
                 scope.spawn(|| shop.try_run("node1", &format!("{variables} {COMPOSE} up -d")));
             let status = || shop.lab.try_arpanet2("node2", "status").out;
-            wait_for("the deploy", status, |it| {
-                it.contains("deploying, 1 of 3 replaced")
+            // On a busy machine, one call of `status` can outlast the replacement of a replica.
+            wait_for("the middle of the deploy", status, |it| {
+                (1..3).any(|count| it.contains(&format!("deploying, {count} of 3 replaced")))
             });
             shop.lab.restart_agent(restarted);
             let output = deploy.join().unwrap();

@@ -109,6 +109,12 @@ bench-backups *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench
     ARPANET_DOCKER=$(.ci/docker) ARPANET_RESTIC=$(.ci/conda)/bin/restic target/release/arpanet-bench --backups {{ARGS}}
 
+# Compares how long a move stops a container with the previous release, which it builds unless ARPANET_BASELINE has its program. With `--print`, it does not change docs/performance.md. Needs root, nginx, Redis, PostgreSQL and 8 GB in /var/tmp.
+bench-moves *ARGS:
+    cargo build --release --bin arpanet2 --bin arpanet-bench
+    ARPANET_DOCKER=$(.ci/docker) ARPANET_BASELINE=${ARPANET_BASELINE:-$(ARPANET_PROFILE=release .ci/previous-release)} \
+        target/release/arpanet-bench --moves {{ARGS}}
+
 # The part of `bench` that compares ingress with HAProxy. With `--print`, it does not change docs/performance.md. Needs HAProxy.
 bench-ingress *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench

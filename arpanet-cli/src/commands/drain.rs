@@ -29,7 +29,7 @@ pub(crate) struct DrainArgs {
     /// First move its containers to other nodes
     #[arg(long = "move")]
     moves: bool,
-    /// Also move the containers with volumes, which are stopped during the copy, and the backups that the node stores
+    /// Also move the containers with volumes, which stop briefly at the end of the copy, and the backups that the node stores
     #[arg(long, requires = "moves")]
     volumes: bool,
     /// Accept that these containers, services or volumes stay on the node if they cannot move. Any other one makes the command fail

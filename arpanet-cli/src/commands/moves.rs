@@ -25,7 +25,7 @@ pub(crate) struct MoveArgs {
     /// Their new node, by name or address [default: the best other node for each]
     #[arg(long, value_name = "NODE")]
     to: Option<NodeRef>,
-    /// Move their volumes, too, and the other containers that use those. All are stopped during the copy
+    /// Move their volumes, too, and the other containers that use those. All run during the copy, and stop briefly at its end
     #[arg(long)]
     volumes: bool,
     /// Move them even if they have written a database or uploads outside of their volumes. These files are lost

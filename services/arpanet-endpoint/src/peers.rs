@@ -35,8 +35,9 @@ use crate::services::ports::{self, StartAtHome};
 use crate::services::recipe::{self, ListMoveCandidates};
 use crate::services::relocation::moves::{self, SendContainer};
 use crate::services::relocation::standby::{self, DiscardRecipe, HasRecipe, StoreRecipe};
+use crate::services::relocation::transfer::whole_copy::{self, Fetch};
 use crate::services::relocation::transfer::{
-    BeginTransfer, Fetch, HasEnded, Install, MeasureDisk, Reserve, source, target,
+    BeginTransfer, HasEnded, Install, MeasureDisk, ReceivePasses, Reserve, source, staging, target,
 };
 use crate::services::replacement::launch::Launch;
 use crate::services::replacement::members::{self, Rename};
@@ -189,7 +190,8 @@ pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Respo
         MeasureVolumes(MeasureVolumes { names }) => sizes::on_request(services, names).await,
         BeginTransfer(begin) => source::begin(services, begin),
         Reserve(Reserve { reservation }) => site.complete(target::reserve(own_inventories, reservation)).await?,
-        Fetch(fetch) => target::fetch(inventories, fetch),
+        ReceivePasses(request) => staging::receive(inventories, request),
+        Fetch(fetch) => whole_copy::fetch(inventories, fetch),
         Install(install) => site.complete(target::install(own_services, install)).await?,
         HasEnded(HasEnded { id }) => !store::contains(site, Stored::Departure, &id).await?,
     }

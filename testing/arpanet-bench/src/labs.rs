@@ -191,6 +191,11 @@ impl Labs {
         Ok(result)
     }
 
+    /// Starts hosts with Docker engines for a build of arpanet2.
+    pub(crate) async fn start_build(&mut self, arpanet2: PathBuf) -> Result<Arc<LabHosts>> {
+        self.start_hosts(arpanet2, HOST_COUNT, Some(docker())).await
+    }
+
     async fn start_hosts(
         &mut self,
         arpanet2: PathBuf,
@@ -247,7 +252,7 @@ pub(crate) fn find_build(path: &Path) -> Result<PathBuf> {
 }
 
 /// Finds the program `arpanet2` in the directory of this program.
-fn find_arpanet2() -> Result<PathBuf> {
+pub(crate) fn find_arpanet2() -> Result<PathBuf> {
     let program = current_program()?.with_file_name("arpanet2");
     if program.is_file() {
         return Ok(program);

@@ -1,7 +1,7 @@
 //! `arpanet-bench` measures arpanet2 and similar systems on the same hosts, which are network namespaces of this machine.
 //!
 //! [`Metric`] lists the measurements, and [`SystemKind`] the systems. [`Benchmark`] runs them. The result is a [`BenchmarkReport`], from which
-//! `table` and `chart` generate the documentation. `endpoint`, `ingress`, `relay`, `https`, `backups` and the subcommands have their own tables.
+//! `table` and `chart` generate the documentation. `endpoint`, `ingress`, `relay`, `https`, `backups`, `moves` and the subcommands have their own tables.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -41,10 +41,10 @@ use clap::{Parser, Subcommand, ValueEnum};
 
 use self::benchmark::Benchmark;
 use self::comparison::Row;
-use self::endpoint::{EndpointBenchmark, Part, growth};
+use self::endpoint::{EndpointBenchmark, Part, growth, moves};
 use self::failure::Outcome;
 use self::lab_hosts::LabHosts;
-use self::labs::{Labs, find_program, with_labs};
+use self::labs::{Labs, find_arpanet2, find_program, with_labs};
 use self::metric::Metric;
 use self::output::{print_error, print_result, spinner};
 use self::report::{BenchmarkReport, Machine};
@@ -88,6 +88,12 @@ struct Args {
     /// Compare backups with plain restic instead, which has its own table in performance.md. Needs ARPANET_DOCKER and ARPANET_RESTIC
     #[arg(long, conflicts_with_all = ["redraw", "metrics", "systems", "endpoint", "ingress", "relay", "https"])]
     backups: bool,
+    /// Compare the stop of a moved container with that in the previous release instead, which has its own table in performance.md. Needs ARPANET_DOCKER and ARPANET_BASELINE
+    #[arg(long, conflicts_with_all = ["redraw", "metrics", "systems", "endpoint", "ingress", "relay", "https", "backups"])]
+    moves: bool,
+    /// Size of each moved volume
+    #[arg(long, value_name = "MB", default_value_t = 2_000, requires = "moves", value_parser = clap::value_parser!(u32).range(20..))]
+    megabytes: u32,
     /// Number of samples for each result
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -135,6 +141,7 @@ async fn compare_systems(args: Args) -> Result<()> {
         (args.relay, "relay"),
         (args.https, "https"),
         (args.backups, "backups"),
+        (args.moves, "moves"),
     ];
     if let Some((_, section)) = sections.into_iter().find(|(is_selected, _)| *is_selected) {
         let table = with_labs(async |labs| match section {
@@ -142,6 +149,7 @@ async fn compare_systems(args: Args) -> Result<()> {
             "relay" => measure_table(labs, args.rounds, relay::measure).await,
             "https" => measure_feature(labs, endpoint::Feature::HTTPS, args.rounds).await,
             "backups" => measure_feature(labs, endpoint::Feature::BACKUPS, args.rounds).await,
+            "moves" => measure_moves(labs, args.megabytes, args.rounds).await,
             _ => measure_endpoint(labs, &args).await,
         });
         let table = table.await?;
@@ -185,6 +193,21 @@ async fn measure_feature(
     let hosts = labs.start_lab(true).await?;
     let measure = move || feature.table(&hosts, &packages, &program, rounds);
     Ok(tokio::task::spawn_blocking(measure).await??)
+}
+
+async fn measure_moves(labs: &mut Labs, megabytes: u32, rounds: u16) -> Result<String> {
+    let baseline = find_program("the previous release", "ARPANET_BASELINE")?;
+    let (machine, mut builds) = (Machine::detect(), Vec::new());
+    let _progress = spinner("measuring");
+    for program in [find_arpanet2()?, baseline] {
+        let (packages, hosts) = (docker_packages()?, labs.start_build(program).await?);
+        let measure = move || moves::measure_stops(&hosts, &packages, megabytes, rounds);
+        builds.push(tokio::task::spawn_blocking(measure).await??);
+        labs.remove().await?;
+    }
+    Ok(moves::format_stops(
+        &builds[0], &builds[1], &machine, rounds,
+    ))
 }
 
 async fn measure_endpoint(labs: &mut Labs, args: &Args) -> Result<String> {

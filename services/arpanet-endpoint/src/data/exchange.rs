@@ -8,10 +8,12 @@ use std::path::Path;
 
 use rustix::fs::{OFlags, RenameFlags, renameat, renameat_with};
 
-use super::files::{Directory, Status, copy_label, copy_permissions, set_modified};
 use super::patch::patch;
 use super::section::{CONTENT, Section};
 use crate::docker::labels;
+use crate::volumes::content::files::{
+    Directory, Status, copy_label, copy_permissions, set_modified,
+};
 
 /// The directory whose entry [`CONTENT`] is the new content.
 pub(super) const NEW: &str = "new";

@@ -6,7 +6,6 @@
 
 mod exchange;
 pub(crate) mod export;
-mod files;
 mod freezer;
 mod frozen;
 mod losses;

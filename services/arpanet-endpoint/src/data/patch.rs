@@ -6,15 +6,11 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
-use parking_lot::Mutex;
-
+use crate::volumes::content::jobs::{JOB_BYTES, in_parallel, split};
 use crate::volumes::content::{CHUNK_BYTES, extents};
 
 /// The size of a page of PostgreSQL.
 const BLOCK_BYTES: usize = 8 << 10;
-/// The part of a file that one thread takes at a time.
-const JOB_BYTES: u64 = 8 << 20;
-const MAX_THREADS: usize = 8;
 
 /// Fails after a deadline.
 pub(super) fn check_deadline(deadline: Option<Instant>) -> io::Result<()> {
@@ -33,32 +29,17 @@ pub(super) fn patch(source: &File, copy: &File, deadline: Option<Instant>) -> io
         return Ok(());
     }
     // The source can have got holes where the copy has data.
-    let mut ranges = extents(source, &metadata)?;
-    ranges.extend(extents(copy, &metadata)?);
-    let jobs = split(ranges);
-    let bytes: u64 = jobs.iter().map(|job| job.end - job.start).sum();
-    let jobs = Mutex::new(jobs.into_iter());
-    let work = || {
-        let mut buffers = [vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]];
-        loop {
-            let Some(job) = jobs.lock().next() else {
-                return Ok(());
-            };
-            check_deadline(deadline)?;
-            patch_range(source, copy, job, &mut buffers)?;
-        }
+    let mut ranges = extents(source, metadata.len())?;
+    ranges.extend(extents(copy, metadata.len())?);
+    let work = |job| {
+        check_deadline(deadline)?;
+        patch_range(source, copy, job)
     };
-    if bytes <= JOB_BYTES {
-        return work();
+    let mut jobs = split(ranges, JOB_BYTES);
+    if metadata.len() <= JOB_BYTES {
+        return jobs.try_for_each(work);
     }
-    let count = std::thread::available_parallelism()?.get().min(MAX_THREADS);
-    std::thread::scope(|scope| {
-        let threads = Vec::from_iter((0..count).map(|_| scope.spawn(work)));
-        threads.into_iter().try_for_each(|thread| {
-            let panicked = |_| io::Error::other("a thread has panicked");
-            thread.join().map_err(panicked)?
-        })
-    })
+    in_parallel(jobs, work)
 }
 
 /// Compares two blocks of the same length.
@@ -75,27 +56,9 @@ fn is_same_content(left: &[u8], right: &[u8]) -> bool {
     pairs.fold(0, |bits, pair| bits | difference(pair)) == 0 && left_rest == right_rest
 }
 
-/// Returns the union of some ranges, in pieces of at most [`JOB_BYTES`].
-fn split(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
-    ranges.sort_by_key(|range| range.start);
-    let (mut jobs, mut position) = (Vec::new(), 0);
-    for range in ranges {
-        position = position.max(range.start);
-        while position < range.end {
-            let end = range.end.min(position + JOB_BYTES);
-            jobs.push(position..end);
-            position = end;
-        }
-    }
-    jobs
-}
-
-fn patch_range(
-    source: &File,
-    copy: &File,
-    range: Range<u64>,
-    [wanted, present]: &mut [Vec<u8>; 2],
-) -> io::Result<()> {
+fn patch_range(source: &File, copy: &File, range: Range<u64>) -> io::Result<()> {
+    let buffer = || vec![0; CHUNK_BYTES.min((range.end - range.start) as usize)];
+    let (mut wanted, mut present) = (buffer(), buffer());
     for offset in range.clone().step_by(CHUNK_BYTES) {
         let length = CHUNK_BYTES.min((range.end - offset) as usize);
         let (wanted, present) = (&mut wanted[..length], &mut present[..length]);

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::files::{Directory, has_vanished};
 use super::source::Part;
+use crate::volumes::content::files::{Directory, has_vanished};
 
 /// The start of the names of work directories. Backups and restores skip such names at any level.
 const WORK_PREFIX: &str = ".arpanet2-work-";

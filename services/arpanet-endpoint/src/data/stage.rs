@@ -19,6 +19,7 @@ use crate::docker::{Json, Volume};
 use crate::error::Error;
 use crate::keepers;
 use crate::model::DataKind;
+use crate::volumes::content::files::copy_permissions;
 use crate::volumes::{disk, location};
 
 /// The places in which new content for some parts arrives. Unless it [ends](Self::end), it stays as [interrupted work](DataAccess::interrupted).
@@ -128,7 +129,7 @@ impl Stage {
             let new = exchange::reset(root, section)?;
             if !paths.contains(&section.path()) {
                 let (content, (parent, name)) = (new.create(CONTENT)?, section.open_parent(root)?);
-                super::files::copy_permissions(&parent.join(name), &content.join("."))?;
+                copy_permissions(&parent.join(name), &content.join("."))?;
             }
             Ok(())
         };

@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::exchange::{self, NEW};
-use super::files::{Directory, copy_permissions};
 use super::section::{CONTENT, Section};
 use super::source::{Part, Source, subpath_of};
 use super::{Stage, Tool};
@@ -23,6 +22,7 @@ use crate::model::DataKind;
 use crate::services::replacement::sockets::ListListeners;
 use crate::transport::outlast_prunes;
 use crate::volumes::content;
+use crate::volumes::content::files::{Directory, copy_permissions};
 
 /// The time in which a program must initialize empty volumes, and become ready.
 const INITIALIZATION_TIMEOUT: Duration = Duration::from_secs(10 * 60);

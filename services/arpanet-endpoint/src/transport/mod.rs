@@ -42,7 +42,7 @@ pub(crate) use self::ownership::{LockProject, Ownership};
 pub(crate) use self::peer::{Call, Change, Reply, Streamed, peer_requests};
 pub(crate) use self::pool::{Route, TUNNEL_PATH};
 pub(crate) use self::recent::Recent;
-pub(crate) use self::reports::Reporter;
+pub(crate) use self::reports::{Reporter, Reports};
 pub(crate) use self::request::{ClientConnection, Request};
 pub(crate) use self::response::{Body, BodySender, JsonLines, PartWriter, Response};
 pub(crate) use self::retry::{

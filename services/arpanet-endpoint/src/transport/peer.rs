@@ -186,6 +186,7 @@ text_parameters! {
     ContainerNameBuf: |name| name.0, |text| Some(ContainerNameBuf(text.to_owned()));
     ContainerKeyBuf: |key| key.0, |text| Some(ContainerKeyBuf(text.to_owned()));
     bool: |flag| flag.to_string(), |text| Some(text == "true");
+    u64: |number| number.to_string(), |text| text.parse().ok();
     NodeAddr: |node| node.to_string(), |text| text.parse().ok();
     Option<NodeAddr>: |node| node.iter().map(NodeAddr::to_string).collect(), |text| Some(text.parse().ok());
     Verb: |verb| verb.to_string(), |text| serde_json::from_value(text.into()).ok();

@@ -1,5 +1,7 @@
 //! The progress and the result of a request that copies volumes.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -37,7 +39,7 @@ impl Reporter {
         let _ = self.sender.try_send(Ok(line));
     }
 
-    /// The reader ignores all that follows.
+    /// Ends the request, or one of its steps.
     pub(crate) async fn end(&self, result: Result<impl Serialize>) {
         let _ = self.sender.send(Ok(last_lines(result))).await;
     }
@@ -62,18 +64,23 @@ fn last_lines(result: Result<impl Serialize>) -> Bytes {
         .collect()
 }
 
-impl Engine {
-    /// Sends a request, and returns the result that its [`Reporter`] ends with.
+/// The reading end of a reply.
+#[derive(Debug)]
+pub(crate) struct Reports {
+    lines: JsonLines,
+    node: Arc<str>,
+}
+
+impl Reports {
+    /// Returns the next result that the [`Reporter`] ends a step with.
     ///
     /// # Errors
     /// A conflict for each reported error, and [`Fault::Unavailable`] if the reply ends without a result.
-    pub(crate) async fn follow<T: DeserializeOwned>(
-        &self,
-        call: Call<Streamed>,
+    pub(crate) async fn result<T: DeserializeOwned>(
+        &mut self,
         mut progress: impl FnMut(u64),
     ) -> Result<T> {
-        let mut lines = JsonLines::new(self.ask(call).await?.response);
-        while let Ok(Some(line)) = lines.next().await {
+        while let Ok(Some(line)) = self.lines.next().await {
             match serde_json::from_value(line) {
                 Ok(Report::Copied(bytes)) => progress(bytes),
                 Ok(Report::Failed(error)) => return Err(error.with_fault(Fault::Conflict)),
@@ -81,7 +88,26 @@ impl Engine {
                 Err(_) => {}
             }
         }
-        let name = &self.name;
+        let name = &self.node;
         Err(Error::unavailable(format!("{name} has become unreachable")))
+    }
+}
+
+impl Engine {
+    /// Sends a request whose handler has a [`Reporter`].
+    pub(crate) async fn reports(&self, call: Call<Streamed>) -> Result<Reports> {
+        Ok(Reports {
+            lines: JsonLines::new(self.ask(call).await?.response),
+            node: Arc::clone(&self.name),
+        })
+    }
+
+    /// Sends a request, and returns its only [result](Reports::result).
+    pub(crate) async fn follow<T: DeserializeOwned>(
+        &self,
+        call: Call<Streamed>,
+        progress: impl FnMut(u64),
+    ) -> Result<T> {
+        self.reports(call).await?.result(progress).await
     }
 }

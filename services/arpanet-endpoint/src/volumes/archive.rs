@@ -36,7 +36,7 @@ peer_requests! {
 
 /// How long a rejected archive is still read. Its sender would otherwise get a broken pipe in place
 /// of the response.
-const LINGER_TIME: Duration = Duration::from_secs(2);
+pub(crate) const LINGER_TIME: Duration = Duration::from_secs(2);
 const LIST_HINT: &str = "docker --context arpanet2 volume ls lists the volumes";
 
 /// The files of a volume.

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use arpanet_core::NodeAddr;
+use futures_util::TryFutureExt;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::archive::ExportVolume;
 use super::{Usage, content, pipe};
 use crate::docker::{Container, Json, Labels, Volume, labels};
 use crate::error::{Error, Fault, Result};
@@ -105,10 +105,6 @@ impl<'a> LocalVolume<'a> {
         self.access("read", content::measure).await
     }
 
-    pub(crate) async fn digest(&self) -> Result<String> {
-        self.access("read", content::digest).await
-    }
-
     pub(crate) async fn is_empty(&self) -> Result<bool> {
         let is_empty = |path: &Path| match std::fs::read_dir(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
@@ -129,22 +125,19 @@ impl<'a> LocalVolume<'a> {
         result.map_err(|error| self.failed("read", &error))
     }
 
-    /// Fills the volume with the files of a volume of another node.
-    pub(crate) async fn fetch(
-        &self,
-        source: &Engine,
-        name: &str,
-        report: impl FnMut(usize),
-    ) -> Result<()> {
-        let archive = source.ask(ExportVolume::with(name)).await?;
-        self.unpack(&mut archive.response.into_body(), report).await
-    }
-
     /// Creates the files of an archive, and passes the size of each of its parts to `report`.
     pub(crate) async fn unpack(&self, body: &mut Body, report: impl FnMut(usize)) -> Result<()> {
         let path = self.path.clone();
         let unpack = pipe::receive(body, report, move |input| content::unpack(&path, input));
-        // Syncing during the unpacking leaves little work for the final sync.
+        let unpack = unpack.map_err(|error| self.failed("fill", &error));
+        self.write_back_during(unpack).await
+    }
+
+    /// Syncs the volume repeatedly while a future fills it, which leaves little work for the final sync.
+    pub(crate) async fn write_back_during<T>(
+        &self,
+        fill: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         let write_back = async {
             loop {
                 sleep(WRITE_BACK_INTERVAL).await;
@@ -152,7 +145,7 @@ impl<'a> LocalVolume<'a> {
             }
         };
         tokio::select! {
-            result = unpack => result.map_err(|error| self.failed("fill", &error)),
+            result = fill => result,
             result = write_back => result,
         }
     }

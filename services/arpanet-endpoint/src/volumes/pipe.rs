@@ -18,17 +18,17 @@ use crate::transport::{Body, BodySender, PartWriter};
 /// Parts of a body that wait for the other thread.
 const QUEUED_PARTS: usize = 4;
 
-async fn join(thread: JoinHandle<io::Result<()>>) -> io::Result<()> {
+async fn join<T: Send + 'static>(thread: JoinHandle<io::Result<T>>) -> io::Result<T> {
     let result = spawn_blocking(move || thread.join()).await?;
     result.unwrap_or_else(|_| Err(io::Error::other("a thread has failed")))
 }
 
 /// Sends the output of `write` as a body. If this future is cancelled, the next write of that
 /// function fails.
-pub(crate) async fn send(
+pub(crate) async fn send<T: Send + 'static>(
     sender: &BodySender,
-    write: impl FnOnce(&mut BufWriter<PartWriter>) -> io::Result<()> + Send + 'static,
-) -> io::Result<()> {
+    write: impl FnOnce(&mut BufWriter<PartWriter>) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     let (output, mut parts) = sync_channel(QUEUED_PARTS);
     let send = move |part| output.send(part).map_err(io::Error::other);
     let mut output = BufWriter::with_capacity(CHUNK_BYTES, PartWriter(Box::new(send)));

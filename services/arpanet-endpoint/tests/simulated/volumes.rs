@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use arpanet_core::relocation::VolumeImport;
 use futures_util::{TryStreamExt, stream};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use crate::client::{Outcome, Service, assert_refused};
@@ -174,6 +174,129 @@ async fn a_power_cut_of_either_node_at_any_step_leaves_one_volume_with_all_rows(
         outcomes.len() >= 20 && outcomes.contains(&0) && outcomes.contains(&1),
         "{outcomes:?}"
     );
+}
+
+/// Returns the directory of the staging volume on the second host.
+fn staged(cluster: &SimulatedCluster) -> Option<PathBuf> {
+    let volumes = volumes(cluster);
+    let name = volumes[1]
+        .split(' ')
+        .find(|name| name.starts_with("shop_db."))?;
+    Some(directory(cluster, 1, name))
+}
+
+fn database_runs(cluster: &SimulatedCluster) -> bool {
+    let containers = cluster.hosts[0].containers();
+    containers.iter().any(|container| container.is_running())
+}
+
+async fn start_time(cluster: &SimulatedCluster) -> Value {
+    cluster.docker(2).inspect("shop-db-1").await.unwrap()["State"]["StartedAt"].take()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_volume_is_copied_before_the_stop_and_the_last_pass_brings_the_rest() {
+    let (cluster, mut rows) = start().await;
+    let moving = cluster.relocate_volumes(2, cluster.to("shop-db-1", 1));
+    let pause = cluster
+        .pause_until(0, || !database_runs(&cluster), moving)
+        .await;
+    let copy = staged(&cluster).unwrap();
+    assert_eq!(std::fs::read(copy.join("0")).unwrap(), b"row");
+    assert!(!copy.with_file_name("arpanet2-transfer").exists());
+    std::fs::write(directory(&cluster, 0, "shop_db").join("0"), "new").unwrap();
+    drop(pause);
+    wait(10).await;
+    assert_eq!(cluster.layout()[1], "db-1");
+    assert_eq!(
+        std::fs::read(directory(&cluster, 1, "shop_db").join("0")).unwrap(),
+        b"new"
+    );
+    rows.assert_complete(&cluster);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_first_pass_stops_nothing_and_leaves_no_copy() {
+    for cause in ["stray file", "partition", "power cut"] {
+        let (mut cluster, mut rows) = start().await;
+        let before = start_time(&cluster).await;
+        let moving = cluster.relocate_volumes(2, cluster.to("shop-db-1", 1));
+        let pause = cluster
+            .pause_until(1, || staged(&cluster).is_some(), moving)
+            .await;
+        match cause {
+            "stray file" => std::fs::write(staged(&cluster).unwrap().join("stray"), "").unwrap(),
+            "partition" => cluster.cut(1).await,
+            _ => cluster.power_off(1).await,
+        }
+        drop(pause);
+        wait(20).await;
+        match cause {
+            "power cut" => cluster.power_on(1).await,
+            _ => cluster.heal().await,
+        }
+        wait(15).await;
+        assert_eq!(cluster.layout(), ["db-1", "", ""], "{cause}");
+        assert_eq!(start_time(&cluster).await, before, "{cause}");
+        rows.assert_complete(&cluster);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_partial_copy_is_removed_after_the_loss_of_its_source() {
+    let mut cluster = start().await.0;
+    let moving = cluster.relocate_volumes(2, cluster.to("shop-db-1", 1));
+    let pause = cluster
+        .pause_until(0, || !database_runs(&cluster), moving)
+        .await;
+    assert!(staged(&cluster).is_some());
+    cluster.power_off(0).await;
+    drop(pause);
+    wait(5).await;
+    assert_eq!(volumes(&cluster)[1], "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_partition_at_any_step_leaves_one_volume_with_all_rows() {
+    let mut outcomes = Vec::new();
+    for paused in [0, 1] {
+        for step in 0.. {
+            let (cluster, mut rows) = start().await;
+            let Some(pause) = interrupt(&cluster, paused, step).await else {
+                break;
+            };
+            rows.write(&cluster);
+            cluster.cut(paused).await;
+            drop(pause);
+            wait(20).await;
+            rows.write(&cluster);
+            cluster.heal().await;
+            wait(15).await;
+            assert_eq!(cluster.layout().concat(), "db-1", "step {step} of {paused}");
+            rows.assert_complete(&cluster);
+            outcomes.extend(cluster.hosts_of("shop-db-1"));
+        }
+    }
+    assert!(
+        outcomes.contains(&0) && outcomes.contains(&1),
+        "{outcomes:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_ends_during_the_first_pass_does_not_run_again() {
+    let cluster = SimulatedCluster::start().await;
+    let job = Service::with_volume("db").label("arpanet.node", "!0.3");
+    cluster.docker(0).up(&[job]).await.unwrap();
+    cluster.settle().await;
+    let moving = cluster.relocate_volumes(2, cluster.to("shop-db-1", 1));
+    let pause = cluster
+        .pause_until(1, || staged(&cluster).is_some(), moving)
+        .await;
+    cluster.with_container("shop-db-1", |engine, id| engine.exit(id, 0));
+    drop(pause);
+    wait(10).await;
+    assert_eq!(cluster.layout(), ["", "(db-1)", ""]);
 }
 
 #[tokio::test(start_paused = true)]

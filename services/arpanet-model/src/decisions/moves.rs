@@ -161,7 +161,7 @@ impl<'a> Planner<'a> {
     fn obstacle(&self, movable: &MoveCandidate) -> Option<Error> {
         if let Some(obstacle) = &movable.obstacle {
             let mut error = Error::conflict(obstacle);
-            let hint = "add --volumes, which stops it during the copy";
+            let hint = "add --volumes, which stops it briefly";
             error.hint = movable.needs_volumes.then(|| hint.to_owned());
             return Some(error);
         }

@@ -1,16 +1,14 @@
 //! Compares a backup to another node with plain restic, which reads the same volume into a repository on the same host. Also measures pauses.
 
 use std::path::Path;
-use std::time::Duration;
 
 use arpanet_core::backup::Backup;
 
-use super::{Row, run_client};
+use super::{FIXTURES, Row, run_client, start_pgbench, wait_for_postgres};
 use crate::failure::Outcome;
-use crate::lab_hosts::{LabHosts, retry, time};
+use crate::lab_hosts::{LabHosts, time};
 use crate::report::median;
 
-const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../fixtures");
 /// The scale of `pgbench` that gives a database of 2 GB.
 const SCALE: u16 = 135;
 const RESTING_FILES: u32 = 200_000;
@@ -86,20 +84,12 @@ fn measure_pauses(hosts: &LabHosts, rounds: u16) -> Outcome<[Row; 2]> {
         hosts,
         &format!("{run} --name database -v {path}/database:/var/lib/postgresql/data postgres"),
     )?;
-    retry(Duration::from_secs(60), || {
-        run_client(hosts, "docker exec database pg_isready -h localhost")
-    })?;
+    wait_for_postgres(hosts)?;
     run_client(
         hosts,
         &format!("docker exec database pgbench -U postgres -q -i -s {SCALE} postgres"),
     )?;
-    run_client(
-        hosts,
-        "docker exec -d database pgbench -U postgres -c 4 -T 3600 postgres",
-    )?;
-    // The failure of a detached command has no exit code.
-    let written = "docker exec database psql -U postgres -Atc 'select 1 from pgbench_history limit 1' | grep 1";
-    retry(Duration::from_secs(60), || run_client(hosts, written))?;
+    start_pgbench(hosts)?;
     let database = pauses(hosts, "database", rounds)?;
 
     let (directories, bytes) = (RESTING_FILES / 1_000, 100);

@@ -10,11 +10,12 @@ mod http;
 mod https;
 mod images;
 mod load;
-mod moves;
+pub(crate) mod moves;
 mod service;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::ValueEnum;
 use indicatif::ProgressBar;
@@ -22,13 +23,14 @@ use indicatif::ProgressBar;
 use crate::arpanet2::Arpanet2;
 use crate::comparison::{Row, format_table};
 use crate::failure::{Failure, Outcome};
-use crate::lab_hosts::{HOST_COUNT, LabHosts};
+use crate::lab_hosts::{HOST_COUNT, LabHosts, retry};
 use crate::report::Machine;
 use crate::swarm::Swarm;
 use crate::system::{System, SystemKind};
 
 const ENDPOINT_SOCKET: &str = "run/arpanet2/docker.sock";
 const ENGINE_SOCKET: &str = "run/docker.sock";
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../fixtures");
 const AGENT: &str = "/proc/$(cat /run/arpanet2/agent.lock)";
 
 /// A group of rows.
@@ -186,6 +188,25 @@ fn run_client(hosts: &LabHosts, script: &str) -> Outcome<String> {
     let settings =
         format!("export DOCKER_HOST=unix:///{ENDPOINT_SOCKET} DOCKER_CONFIG=/run/client");
     hosts.shell(1, &format!("set -e; {settings}; {script}"))
+}
+
+/// Waits until the container `database` accepts connections.
+fn wait_for_postgres(hosts: &LabHosts) -> Outcome<()> {
+    let probe = || run_client(hosts, "docker exec database pg_isready -h localhost");
+    retry(Duration::from_secs(60), probe).map(drop)
+}
+
+/// Starts four clients of `pgbench` in the container `database`, and returns when they write.
+fn start_pgbench(hosts: &LabHosts) -> Outcome<()> {
+    let psql = "docker exec database psql -U postgres -Atc";
+    let pgbench = "docker exec -d database pgbench -U postgres -c 4 -T 3600 postgres";
+    run_client(
+        hosts,
+        &format!("{psql} 'truncate pgbench_history'; {pgbench}"),
+    )?;
+    // The failure of a detached command has no exit code.
+    let written = format!("{psql} 'select 1 from pgbench_history limit 1' | grep 1");
+    retry(Duration::from_secs(60), || run_client(hosts, &written)).map(drop)
 }
 
 /// Returns the directory in `/proc` of a host's Docker engine.

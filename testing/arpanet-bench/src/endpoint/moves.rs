@@ -3,19 +3,32 @@
 use std::hint::black_box;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
 use arpanet_endpoint::ExampleCluster;
 
-use super::{Row, run_client, with_memory_growth};
+use super::{
+    FIXTURES, Row, create_cluster, run_client, start_pgbench, wait_for_postgres, with_memory_growth,
+};
+use crate::comparison::format_table;
 use crate::failure::{Failure, Outcome};
 use crate::lab_hosts::{LabHosts, time};
-use crate::report::median;
+use crate::report::{Machine, median};
 
 const DATA: &str = "/var/lib/docker/volumes/bench/_data";
 /// On the file system of the volumes.
 const PIPE_TARGET: &str = "/var/lib/docker/pipe";
 const PIPE_PORT: u16 = 7777;
 const PLANS: usize = 51;
+/// The size of a database for each unit of the scale of `pgbench`.
+const MEGABYTES_PER_SCALE: u32 = 15;
+/// The time in which `pgbench` fills the buffers of the database.
+const WARM_UP_TIME: Duration = Duration::from_secs(10);
+/// Changes a block in each of two files, ten times per second.
+const WRITER: &str = "while sleep 0.1; do for file in /data/0000 /data/0001; do \
+    head -c 8192 /dev/urandom | dd of=$file bs=8k seek=$((RANDOM % 100)) conv=notrunc 2>/dev/null; done; done";
 
 pub(super) fn measure(hosts: &LabHosts, rounds: u16) -> Outcome<[Row; 5]> {
     run_client(
@@ -116,4 +129,128 @@ fn copy_over_socket(hosts: &LabHosts, from: u8, to: u8) -> Outcome<()> {
             .ok_or_else(|| Failure::new("tar has failed"))?;
     }
     Ok(())
+}
+
+/// The results of one build.
+pub(crate) struct Stops {
+    version: String,
+    /// The titles of the rows, with their samples.
+    rows: Vec<(String, Vec<f64>)>,
+}
+
+/// Measures how long moves stop containers that write to volumes of this size.
+pub(crate) fn measure_stops(
+    hosts: &Arc<LabHosts>,
+    packages: &Path,
+    megabytes: u32,
+    rounds: u16,
+) -> Outcome<Stops> {
+    // The disks of the lab can be in memory.
+    let disk = tempfile::tempdir_in("/var/tmp")?;
+    let path = disk.path().display();
+    for host in [1, 2] {
+        let script =
+            format!("mkdir {path}/{host} && mount --bind {path}/{host} /var/lib/docker/volumes");
+        hosts.shell(host, &script)?;
+    }
+    create_cluster(hosts, packages)?;
+    let kind = hosts.shell(1, &format!("findmnt -no FSTYPE -T {path}"))?;
+    let run = "docker run -d -l 'arpanet.node=!node3' --health-cmd true";
+    let mut rows = Vec::new();
+    let mut add = |subject: String, [stops, totals]: [Vec<f64>; 2]| {
+        rows.push((format!("Stop with {subject}, on {kind}, ms"), stops));
+        rows.push(("Its whole move, ms".to_owned(), totals));
+    };
+    for files in [megabytes, 2] {
+        run_client(
+            hosts,
+            &format!(
+                "{run} --name files -v bench:/data --stop-signal KILL arpanet2-lab sh -c 'until [ -e /data/full ]; do sleep 0.1; done; {WRITER}'"
+            ),
+        )?;
+        let (bytes, host) = (u64::from(megabytes) * 1_000_000, host_of(hosts, "files")?);
+        let size = bytes / u64::from(files);
+        hosts.shell(host, &format!("cd {DATA} && head -c {bytes} /dev/urandom | split -d -a 4 -b {size} - '' && touch full"))?;
+        let samples = time_moves(hosts, "files", rounds, || hosts.shell(1, "sync").map(drop))?;
+        add(format!("{megabytes} MB in {files} files"), samples);
+        run_client(hosts, "docker rm -f files; docker volume rm bench")?;
+    }
+
+    hosts.shell(1, &format!("'{FIXTURES}/shop/import-images'"))?;
+    run_client(
+        hosts,
+        &format!(
+            "{run} --name database -v bench:/var/lib/postgresql/data --stop-signal INT --stop-timeout 120 postgres"
+        ),
+    )?;
+    wait_for_postgres(hosts)?;
+    let scale = megabytes.div_ceil(MEGABYTES_PER_SCALE);
+    run_client(
+        hosts,
+        &format!("docker exec database pgbench -U postgres -q -i -s {scale} postgres"),
+    )?;
+    let samples = time_moves(hosts, "database", rounds, || {
+        wait_for_postgres(hosts)?;
+        start_pgbench(hosts)?;
+        std::thread::sleep(WARM_UP_TIME);
+        Ok(())
+    })?;
+    add(
+        format!("{megabytes} MB of PostgreSQL under `pgbench`"),
+        samples,
+    );
+    run_client(hosts, "docker rm -f database; docker volume rm bench")?;
+    let version = hosts.version(&hosts.arpanet2, "arpanet2 ")?;
+    Ok(Stops { version, rows })
+}
+
+/// Returns the table that compares a build with the previous release.
+pub(crate) fn format_stops(
+    own: &Stops,
+    previous: &Stops,
+    machine: &Machine,
+    rounds: u16,
+) -> String {
+    let pairs = own.rows.iter().zip(&previous.rows);
+    let rows = Vec::from_iter(pairs.map(|((title, samples), (_, earlier))| {
+        Row::new(title, samples).compared_with("the previous release", median(earlier))
+    }));
+    let table = format_table("`move --volumes`", &rows, machine, rounds);
+    format!(
+        "{table}\nVersions: arpanet2 {} and {}.\n",
+        own.version, previous.version
+    )
+}
+
+/// Returns which of the first two hosts has a container.
+fn host_of(hosts: &LabHosts, name: &str) -> Outcome<u8> {
+    let listed = hosts.docker(1, &format!("ps -q --filter name=^{name}$"))?;
+    Ok(if listed.is_empty() { 2 } else { 1 })
+}
+
+/// Moves a container between the first two hosts. Returns the milliseconds from its stop signal to its next start, and those of the commands.
+fn time_moves(
+    hosts: &LabHosts,
+    name: &str,
+    rounds: u16,
+    prepare: impl Fn() -> Outcome<()>,
+) -> Outcome<[Vec<f64>; 2]> {
+    let (mut stops, mut totals) = (Vec::new(), Vec::new());
+    for _ in 0..rounds {
+        prepare()?;
+        let (from, since) = (host_of(hosts, name)?, hosts.shell(1, "date +%s.%N")?);
+        let to = 3 - from;
+        totals.push(time(|| {
+            hosts.arpanet2(3, &format!("move {name} --volumes --to node{to}"))
+        })?);
+        let first_event = |host: u8, event: &str| -> Outcome<f64> {
+            let script = format!(
+                "docker events --since {since} --until $(date +%s.%N) -f event={event} --format '{{{{.Actor.Attributes.name}}}} {{{{.TimeNano}}}}' \
+                 | sed -n 's/^{name} //p' | head -n 1"
+            );
+            Ok(hosts.shell(host, &script)?.parse()?)
+        };
+        stops.push((first_event(to, "start")? - first_event(from, "kill")?) / 1e6);
+    }
+    Ok([stops, totals])
 }

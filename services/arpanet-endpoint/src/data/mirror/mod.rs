@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use self::pass::Pass;
 pub(super) use self::pass::Writers;
 use self::seen::{Seen, Stamp, UNKNOWN, hash};
-use super::files::{Directory, Inode, Status, has_vanished};
 use super::section::{CONTENT, Section};
+use crate::volumes::content::files::{Directory, Inode, Status, has_vanished};
 
 /// The directory with the copies of files, beside the mirror of a section.
 const POOL: &str = "pool";

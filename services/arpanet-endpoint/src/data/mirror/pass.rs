@@ -12,16 +12,13 @@ use rustix::io::Errno;
 
 use super::seen::{Stamp, UNKNOWN, hash};
 use super::{Copy, Entry, Form, Links, POOL, Tree};
-use crate::data::files::{
-    Directory, NANOS_PER_SECOND, Status, copy_permissions, has_vanished, set_modified,
-};
 use crate::data::patch::{check_deadline, patch};
 use crate::data::section::CONTENT;
+use crate::volumes::content::files::{
+    Directory, NANOS_PER_SECOND, SETTLING_NANOS, Status, copy_permissions, has_vanished,
+    set_modified,
+};
 
-/// A file can change again within this time without getting other times. A write also sets them before it is complete.
-const SETTLING_NANOS: i64 = 2 * NANOS_PER_SECOND;
-/// The same while nothing writes, on a file system that stores fractions of seconds.
-const TICK_NANOS: i64 = 20_000_000;
 /// Files that have changed within this time are likely to change again. Larger ones count for a minute, unless they have changed before.
 const RECENT_NANOS: i64 = 24 * 60 * 60 * NANOS_PER_SECOND;
 const MAX_SMALL_BYTES: u64 = 64 << 20;
@@ -119,20 +116,9 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    /// Whether any further change of a file would give it another `ctime`.
-    fn is_settled(&self, status: &Status) -> bool {
-        let is_precise = self.writers.deadline.is_some() && status.changed % NANOS_PER_SECOND != 0;
-        let margin = if is_precise {
-            TICK_NANOS
-        } else {
-            SETTLING_NANOS
-        };
-        status.changed.saturating_add(margin) < self.now
-    }
-
     fn entry(&self, status: &Status, form: Form) -> Entry {
         let mut stamp = Stamp::of(status);
-        if form != Form::Link && !self.is_settled(status) {
+        if form != Form::Link && !status.is_settled(self.now, self.writers.deadline.is_some()) {
             stamp.hidden = UNKNOWN;
         }
         Entry {

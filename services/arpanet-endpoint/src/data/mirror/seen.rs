@@ -11,7 +11,7 @@ use std::path::Path;
 use arpanet_util::file::{create_dir_durably, replace_file_durably};
 use serde::{Deserialize, Serialize};
 
-use crate::data::files::Status;
+use crate::volumes::content::files::Status;
 
 /// A value that stands for no state of a file.
 pub(super) const UNKNOWN: u64 = 0;

@@ -2,14 +2,14 @@
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::Kind;
-use super::walk::{BLOCK_BYTES, entries, walk};
+use super::files::NANOS_PER_SECOND;
+use super::walk::{BLOCK_BYTES, Found, entries, walk};
 
 /// The size and the state of a tree.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,21 +22,42 @@ pub(crate) struct Usage {
     pub(crate) fingerprint: String,
 }
 
+/// Sums up the files of a walk.
+#[derive(Default)]
+pub(super) struct Meter {
+    usage: Usage,
+    hasher: Sha256,
+}
+
+impl Meter {
+    pub(super) fn add(&mut self, Found { path, status, .. }: &Found<'_>) {
+        let links = if status.is_directory() {
+            1
+        } else {
+            status.links.max(1)
+        };
+        self.usage.files += 1;
+        self.usage.bytes += status.used_bytes / u64::from(links);
+        let seconds = status.changed.div_euclid(NANOS_PER_SECOND);
+        let nanos = status.changed.rem_euclid(NANOS_PER_SECOND);
+        let numbers = [status.size, seconds.cast_unsigned(), nanos.cast_unsigned()];
+        add(&mut self.hasher, path.as_os_str().as_bytes(), &numbers);
+    }
+
+    pub(super) fn finish(mut self) -> Usage {
+        self.usage.fingerprint = hex::encode(self.hasher.finalize());
+        self.usage
+    }
+}
+
 /// Measures a tree from the metadata of its files, without reading their content.
 pub(crate) fn measure(root: &Path) -> io::Result<Usage> {
-    let (mut usage, mut hasher) = (Usage::default(), Sha256::new());
-    walk(root, |path, _, metadata| {
-        let is_dir = metadata.is_dir();
-        let links = if is_dir { 1 } else { metadata.nlink().max(1) };
-        usage.files += 1;
-        usage.bytes += metadata.blocks() * 512 / links;
-        let [seconds, nanos] = [metadata.ctime(), metadata.ctime_nsec()].map(i64::cast_unsigned);
-        let numbers = [metadata.len(), seconds, nanos];
-        add(&mut hasher, path.as_os_str().as_bytes(), &numbers);
+    let mut meter = Meter::default();
+    walk(root, |found| {
+        meter.add(found);
         Ok(())
     })?;
-    usage.fingerprint = hex::encode(hasher.finalize());
-    Ok(usage)
+    Ok(meter.finish())
 }
 
 /// Returns a hash of all entries, with a CRC-32 of each block of their content.
@@ -45,7 +66,8 @@ pub(crate) fn measure(root: &Path) -> io::Result<Usage> {
 pub(crate) fn digest(root: &Path) -> io::Result<String> {
     let mut hasher = Sha256::new();
     entries(root, |entry, content| {
-        let owner = [entry.mode, entry.uid, entry.gid].map(u64::from);
+        let properties = &entry.properties;
+        let owner = [properties.mode, properties.uid, properties.gid].map(u64::from);
         let (link, numbers) = match &entry.kind {
             Kind::Directory => (Path::new(""), [0; 3]),
             Kind::File { size, .. } => (Path::new(""), [1, *size, 0]),
@@ -58,8 +80,8 @@ pub(crate) fn digest(root: &Path) -> io::Result<String> {
         };
         add(&mut hasher, entry.path.as_os_str().as_bytes(), &owner);
         add(&mut hasher, link.as_os_str().as_bytes(), &numbers);
-        add(&mut hasher, b"", &[entry.modified.tv_sec.cast_unsigned()]);
-        for text in entry.attributes.iter().flat_map(<[_; 2]>::from) {
+        add(&mut hasher, b"", &[properties.modified.0.cast_unsigned()]);
+        for text in properties.attributes.iter().flat_map(<[_; 2]>::from) {
             add(&mut hasher, text, &[]);
         }
         content.read(entry, |offset, chunk| {

@@ -4,8 +4,11 @@
 //! volume. Each access therefore goes through an open directory, and follows no link.
 
 mod checks;
+pub(crate) mod delta;
+pub(crate) mod files;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzzing;
+pub(crate) mod jobs;
 mod pack;
 mod restore;
 #[cfg(test)]
@@ -14,14 +17,12 @@ mod unpack;
 mod walk;
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
-use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FileType, Mode, OFlags, Timespec};
+use rustix::fs::FileType;
+use serde::{Deserialize, Serialize};
 
 pub(crate) use self::checks::{Usage, digest, measure};
 pub(crate) use self::pack::{pack, pack_if};
@@ -46,10 +47,17 @@ struct Entry {
     /// Relative to the volume, and empty for its root.
     path: PathBuf,
     kind: Kind,
+    properties: Properties,
+}
+
+/// The metadata that a copy of a file keeps.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Properties {
     mode: u32,
     uid: u32,
     gid: u32,
-    modified: Timespec,
+    /// In seconds and nanoseconds.
+    modified: (i64, u32),
     attributes: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
@@ -66,22 +74,6 @@ enum Kind {
     HardLink(PathBuf),
     /// A named pipe, or a device with its major and minor number.
     Special(FileType, [u32; 2]),
-}
-
-/// An open directory.
-#[derive(Debug)]
-struct Directory(File);
-
-impl Directory {
-    fn open(path: &Path) -> io::Result<Self> {
-        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        Ok(Self(rustix::fs::open(path, flags, Mode::empty())?.into()))
-    }
-
-    /// Returns a path that stays in this directory, whatever happens to its parents.
-    fn join(&self, name: impl AsRef<OsStr>) -> PathBuf {
-        Path::new(&format!("/proc/self/fd/{}", self.0.as_raw_fd())).join(name.as_ref())
-    }
 }
 
 /// Adds the path of an entry to an error.

@@ -87,12 +87,13 @@ fn write_head(entry: &Entry, output: &mut impl Write) -> io::Result<u64> {
             records.add(key, &text);
         }
     }
-    let (seconds, nanoseconds) = (entry.modified.tv_sec, entry.modified.tv_nsec);
+    let properties = &entry.properties;
+    let (seconds, nanoseconds) = properties.modified;
     match seconds < 0 {
         true => records.add(b"mtime", seconds.to_string().as_bytes()),
         false => records.add(b"mtime", format!("{seconds}.{nanoseconds:09}").as_bytes()),
     }
-    for (name, value) in &entry.attributes {
+    for (name, value) in &properties.attributes {
         let escaped = name.iter().flat_map(|byte| match byte {
             b'%' => b"%25",
             b'=' => b"%3D",
@@ -102,9 +103,9 @@ fn write_head(entry: &Entry, output: &mut impl Write) -> io::Result<u64> {
         records.add(&key, value);
     }
     records.write(output)?;
-    header.set_mode(entry.mode);
-    header.set_uid(entry.uid.into());
-    header.set_gid(entry.gid.into());
+    header.set_mode(properties.mode);
+    header.set_uid(properties.uid.into());
+    header.set_gid(properties.gid.into());
     header.set_mtime(seconds.try_into().unwrap_or_default());
     header.set_size(map.len() as u64 + stored);
     header.set_cksum();

@@ -7,10 +7,11 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt, 
 use std::path::Path;
 
 use rustix::fs::{
-    AtFlags, CWD, Mode, Timestamps, XattrFlags, lsetxattr, makedev, mknodat, utimensat,
+    AtFlags, CWD, Mode, Timespec, Timestamps, XattrFlags, lsetxattr, makedev, mknodat, utimensat,
 };
 
-use super::{Directory, Entry, Kind, MAX_DEPTH, at, too_deep};
+use super::files::Directory;
+use super::{Entry, Kind, MAX_DEPTH, Properties, at, too_deep};
 
 /// A directory on the way to the current entry.
 struct Level {
@@ -28,7 +29,7 @@ impl Restorer {
     pub(super) fn new(root: &Path) -> io::Result<Self> {
         Ok(Self(vec![Level {
             name: OsString::new(),
-            directory: Directory::open(root)?,
+            directory: Directory::at(root)?,
             entry: None,
         }]))
     }
@@ -56,7 +57,7 @@ impl Restorer {
         }
         match entry.kind {
             Kind::HardLink(_) => Ok(()),
-            _ => apply(&entry, &location),
+            _ => apply(&entry.properties, &location),
         }
     }
 
@@ -79,9 +80,10 @@ impl Restorer {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 created => created?,
             }
+            let directory = self.0[parent].directory.enter(name)?;
             self.0.push(Level {
                 name: name.to_owned(),
-                directory: Directory::open(&location)?,
+                directory,
                 entry: None,
             });
         }
@@ -91,7 +93,7 @@ impl Restorer {
     fn leave(&mut self, remaining: usize) -> io::Result<()> {
         for level in self.0.drain(remaining..).rev() {
             if let Some(entry) = level.entry {
-                apply(&entry, &level.directory.join(".")).map_err(at(&entry.path))?;
+                apply(&entry.properties, &level.directory.join(".")).map_err(at(&entry.path))?;
             }
         }
         Ok(())
@@ -106,10 +108,7 @@ impl Restorer {
                 Ok(mknodat(CWD, location, *kind, Mode::RUSR, device)?)
             }
             Kind::HardLink(first) => {
-                let (parent, name) = split(first)?;
-                let root = Directory(self.0[0].directory.0.try_clone()?);
-                let open = |directory: Directory, name| Directory::open(&directory.join(name));
-                let parent = parent.iter().try_fold(root, open)?;
+                let (parent, name) = self.0[0].directory.locate(first)?;
                 fs::hard_link(parent.join(name), location)
             }
             Kind::File { size, extents } => {
@@ -140,11 +139,11 @@ fn split(path: &Path) -> io::Result<(&Path, &OsStr)> {
     parts.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the root is no directory"))
 }
 
-/// Applies the metadata of an entry to its file. The owner is set first, because changing it clears
+/// Gives a file its properties, and follows no link. The owner is set first, because changing it clears
 /// the bits setuid and setgid, and the capabilities.
-fn apply(entry: &Entry, location: &Path) -> io::Result<()> {
-    lchown(location, Some(entry.uid), Some(entry.gid))?;
-    for (name, value) in &entry.attributes {
+pub(super) fn apply(properties: &Properties, location: &Path) -> io::Result<()> {
+    lchown(location, Some(properties.uid), Some(properties.gid))?;
+    for (name, value) in &properties.attributes {
         let failed = |error: rustix::io::Errno| {
             let name = name.escape_ascii();
             let message = format!("could not set the extended attribute {name}: {error}");
@@ -152,18 +151,23 @@ fn apply(entry: &Entry, location: &Path) -> io::Result<()> {
         };
         lsetxattr(location, name.as_slice(), value, XattrFlags::empty()).map_err(failed)?;
     }
-    if !matches!(entry.kind, Kind::Symlink(_)) {
-        fs::set_permissions(location, Permissions::from_mode(entry.mode))?;
+    if !location.symlink_metadata()?.is_symlink() {
+        fs::set_permissions(location, Permissions::from_mode(properties.mode))?;
         // Without the capability FSETID, the kernel drops the bit setgid without an error.
-        if entry.mode > 0o777 && fs::metadata(location)?.permissions().mode() & 0o7777 != entry.mode
+        if properties.mode > 0o777
+            && fs::metadata(location)?.permissions().mode() & 0o7777 != properties.mode
         {
-            let message = format!("could not set the mode {:o}", entry.mode);
+            let message = format!("could not set the mode {:o}", properties.mode);
             return Err(io::Error::other(message));
         }
     }
+    let modified = Timespec {
+        tv_sec: properties.modified.0,
+        tv_nsec: properties.modified.1.into(),
+    };
     let times = Timestamps {
-        last_access: entry.modified,
-        last_modification: entry.modified,
+        last_access: modified,
+        last_modification: modified,
     };
     Ok(utimensat(CWD, location, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }

@@ -11,11 +11,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 use flate2::bufread::MultiGzDecoder;
-use rustix::fs::{FileType, Timespec};
+use rustix::fs::FileType;
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
 use super::restore::Restorer;
-use super::{ATTRIBUTE_PREFIX, CHUNK_BYTES, Entry, Kind, SELINUX_LABEL, TAR_BLOCK_BYTES, at};
+use super::{
+    ATTRIBUTE_PREFIX, CHUNK_BYTES, Entry, Kind, Properties, SELINUX_LABEL, TAR_BLOCK_BYTES, at,
+};
 
 const MAX_EXTENSION_BYTES: u64 = 1 << 20;
 
@@ -213,28 +215,25 @@ fn parse_entry(
         let id = number(records, key)?.or(field.ok());
         id.and_then(|id| u32::try_from(id).ok()).ok_or_else(damaged)
     };
-    let modified = text("mtime").and_then(parse_time).unwrap_or(Timespec {
-        tv_sec: header.mtime().unwrap_or_default().cast_signed(),
-        tv_nsec: 0,
-    });
-    Ok(Entry {
+    let seconds = header.mtime().unwrap_or_default().cast_signed();
+    let properties = Properties {
         mode: header.mode().map_err(|_| damaged())? & 0o7777,
         uid: id("uid", header.uid())?,
         gid: id("gid", header.gid())?,
+        modified: text("mtime").and_then(parse_time).unwrap_or((seconds, 0)),
+        attributes,
+    };
+    Ok(Entry {
         path,
         kind,
-        modified,
-        attributes,
+        properties,
     })
 }
 
-fn parse_time(text: &[u8]) -> Option<Timespec> {
+fn parse_time(text: &[u8]) -> Option<(i64, u32)> {
     let (seconds, fraction) = split_once(text, b'.').unwrap_or((text, b""));
     let digits = [fraction, b"000000000"].concat();
-    Some(Timespec {
-        tv_sec: parse(seconds)?,
-        tv_nsec: parse::<u32>(&digits[..9])?.into(),
-    })
+    Some((parse(seconds)?, parse(&digits[..9])?))
 }
 
 fn extent(start: u64, length: u64) -> io::Result<Range<u64>> {

@@ -2,59 +2,89 @@
 //!
 //! The crate `walkdir` is not used. It opens files by their whole paths, in which a container can replace a directory by a link.
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
-use std::fs::{self, File, Metadata};
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::OsStr;
+use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FileType, Mode, OFlags, SeekFrom, Timespec, major, minor};
+use rustix::fs::{FileType, OFlags, SeekFrom};
 use rustix::io::Errno;
 
-use super::{CHUNK_BYTES, Directory, Entry, Kind, MAX_DEPTH, SELINUX_LABEL, at, too_deep};
+use super::files::{Directory, Status, has_vanished};
+use super::{CHUNK_BYTES, Entry, Kind, MAX_DEPTH, Properties, SELINUX_LABEL, at, too_deep};
 
 /// Extents begin at multiples of this, so that they do not depend on the block size of a file system.
 pub(super) const BLOCK_BYTES: usize = 4096;
 /// The kernel's limit for the value of an extended attribute, and for the list of their names.
 const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
 
-/// Calls `visit` with the relative path of each file, the path for accessing it, and its metadata. A directory precedes its content.
+/// A file of any type that a walk has reached.
+pub(super) struct Found<'a> {
+    /// Relative to the root, and empty for that.
+    pub(super) path: &'a Path,
+    pub(super) directory: &'a Directory,
+    pub(super) name: &'a OsStr,
+    pub(super) status: Status,
+}
+
+impl Found<'_> {
+    pub(super) fn properties(&self) -> io::Result<Properties> {
+        let (uid, gid) = self.status.owner;
+        Ok(Properties {
+            mode: self.status.mode & 0o7777,
+            uid,
+            gid,
+            modified: self.status.modified_time,
+            attributes: attributes(&self.directory.join(self.name))?,
+        })
+    }
+}
+
+/// Calls `visit` with each file. A directory precedes its content.
 pub(super) fn walk(
     root: &Path,
-    mut visit: impl FnMut(&Path, &Path, &Metadata) -> io::Result<()>,
+    mut visit: impl FnMut(&Found<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let open = |path: PathBuf, location: &Path| {
-        let directory = Directory::open(location)?;
-        let names = fs::read_dir(directory.join("."))?.map(|entry| Ok(entry?.file_name()));
-        let mut names = names.collect::<io::Result<Vec<OsString>>>()?;
+    let list = |path: PathBuf, directory: Directory| {
+        let mut names = directory.names()?;
         names.sort_unstable_by(|a, b| b.cmp(a));
+        // A name that is created again meanwhile can be listed twice.
+        names.dedup();
         io::Result::Ok((path, directory, names))
     };
-    let (path, directory, names) = open(PathBuf::new(), root)?;
-    visit(&path, root, &directory.0.metadata()?)?;
-    let mut stack = vec![(path, directory, names)];
+    let (directory, name) = (Directory::at(root)?, OsStr::new("."));
+    visit(&Found {
+        path: Path::new(""),
+        directory: &directory,
+        name,
+        status: directory.require(name)?,
+    })?;
+    let mut stack = vec![list(PathBuf::new(), directory)?];
     while let Some((parent, directory, names)) = stack.last_mut() {
         let Some(name) = names.pop() else {
             stack.pop();
             continue;
         };
-        let (path, location) = (parent.join(&name), directory.join(&name));
-        let visited = fs::symlink_metadata(&location).and_then(|metadata| {
-            if !metadata.file_type().is_socket() {
-                visit(&path, &location, &metadata)?;
+        let path = parent.join(&name);
+        let inner = directory.require(&name).and_then(|status| {
+            if status.kind != FileType::Socket {
+                visit(&Found {
+                    path: &path,
+                    directory,
+                    name: &name,
+                    status,
+                })?;
             }
-            match metadata.is_dir() {
-                true if stack.len() >= MAX_DEPTH => return Err(too_deep()),
-                true => stack.push(open(path.clone(), &location)?),
-                false => {}
-            }
-            Ok(())
+            let enter = || list(path.clone(), directory.enter(&name)?);
+            status.is_directory().then(enter).transpose()
         });
-        match visited {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            visited => visited.map_err(at(&path))?,
+        match inner {
+            Ok(Some(_)) if stack.len() >= MAX_DEPTH => return Err(at(&path)(too_deep())),
+            Err(error) if has_vanished(&error) => {}
+            inner => stack.extend(inner.map_err(at(&path))?),
         }
     }
     Ok(())
@@ -65,44 +95,36 @@ pub(super) fn entries(
     root: &Path,
     mut visit: impl FnMut(&Entry, Content<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut first_names = BTreeMap::new();
+    let mut first_names = HashMap::new();
     let mut buffer = vec![0; CHUNK_BYTES];
-    walk(root, |path, location, metadata| {
-        let (mut file, inode) = (None, (metadata.dev(), metadata.ino()));
-        let kind = match FileType::from_raw_mode(metadata.mode()) {
+    walk(root, |found| {
+        let (status, path, mut file) = (&found.status, found.path.to_owned(), None);
+        let kind = match status.kind {
             FileType::Directory => Kind::Directory,
-            _ if let Some(first) = first_names.get(&inode).filter(|_| metadata.nlink() > 1) => {
+            _ if let Some(first) = first_names.get(&status.inode).filter(|_| status.links > 1) => {
                 Kind::HardLink(PathBuf::clone(first))
             }
-            FileType::Symlink => Kind::Symlink(fs::read_link(location)?),
+            FileType::Symlink => Kind::Symlink(found.directory.read_link(found.name)?),
             FileType::RegularFile => {
-                let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
                 let file: &File =
-                    file.insert(rustix::fs::open(location, flags, Mode::empty())?.into());
-                let current = file.metadata()?;
-                if !current.is_file() {
-                    return Err(io::ErrorKind::NotFound.into());
-                }
-                let (size, extents) = (current.len(), extents(file, &current)?);
+                    file.insert(found.directory.open_file(found.name, OFlags::RDONLY)?);
+                let size = file.metadata()?.len();
+                let extents = extents(file, size)?;
                 Kind::File { size, extents }
             }
-            other => Kind::Special(other, [major(metadata.rdev()), minor(metadata.rdev())]),
+            other => Kind::Special(other, status.device),
         };
-        let entry = Entry {
-            path: path.to_owned(),
-            kind,
-            mode: metadata.mode() & 0o7777,
-            uid: metadata.uid(),
-            gid: metadata.gid(),
-            modified: Timespec {
-                tv_sec: metadata.mtime(),
-                tv_nsec: metadata.mtime_nsec(),
-            },
-            attributes: attributes(location)?,
-        };
-        if metadata.nlink() > 1 && !metadata.is_dir() {
-            first_names.entry(inode).or_insert_with(|| path.to_owned());
+        let properties = found.properties()?;
+        if status.links > 1 && !status.is_directory() {
+            first_names
+                .entry(status.inode)
+                .or_insert_with(|| path.clone());
         }
+        let entry = Entry {
+            path,
+            kind,
+            properties,
+        };
         let buffer = &mut buffer;
         visit(&entry, Content { file, buffer })
     })
@@ -115,7 +137,7 @@ pub(super) struct Content<'a> {
 }
 
 impl Content<'_> {
-    /// Passes the extents of the entry in chunks, each with its offset. A file that has shrunk meanwhile continues with zeros.
+    /// Passes the extents of the entry in chunks, each with its offset.
     pub(super) fn read(
         self,
         entry: &Entry,
@@ -128,13 +150,7 @@ impl Content<'_> {
             for offset in extent.clone().step_by(CHUNK_BYTES) {
                 let length = usize::try_from(extent.end - offset).unwrap_or(CHUNK_BYTES);
                 let chunk = &mut self.buffer[..length.min(CHUNK_BYTES)];
-                match file.read_exact_at(chunk, offset) {
-                    Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                        let read = file.read_at(chunk, offset)?;
-                        chunk[read..].fill(0);
-                    }
-                    result => result?,
-                }
+                read_padded(&file, offset, chunk)?;
                 receive(offset, chunk)?;
             }
         }
@@ -142,9 +158,21 @@ impl Content<'_> {
     }
 }
 
-/// Returns the parts of a file that are no holes, up to the size in `metadata`.
-pub(crate) fn extents(file: &File, metadata: &Metadata) -> io::Result<Vec<Range<u64>>> {
-    let (size, block) = (metadata.len(), BLOCK_BYTES as u64);
+/// Fills a buffer from a file. A file that has shrunk meanwhile continues with zeros.
+pub(super) fn read_padded(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+    match file.read_exact_at(buffer, offset) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            let read = file.read_at(buffer, offset)?;
+            buffer[read..].fill(0);
+            Ok(())
+        }
+        result => result,
+    }
+}
+
+/// Returns the parts of a file that are no holes, up to a size.
+pub(crate) fn extents(file: &File, size: u64) -> io::Result<Vec<Range<u64>>> {
+    let block = BLOCK_BYTES as u64;
     let (mut extents, mut position) = (Vec::<Range<u64>>::new(), 0);
     while position < size {
         let start = match rustix::fs::seek(file, SeekFrom::Data(position)) {

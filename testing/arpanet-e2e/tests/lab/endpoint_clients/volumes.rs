@@ -91,7 +91,7 @@ fn a_database_keeps_each_committed_row_through_moves_failures_and_a_restore() {
     shop.run("node1", "docker compose up -d");
     assert_eq!(shop.start_times(), before);
 
-    // The disk of node3 is too small, and then fills up during the copy.
+    // The disk of node3 is too small, and then fills up during the last pass.
     let command = "move shop-db-1 --volumes --to node3";
     let volumes = "/var/lib/docker/volumes";
     lab.shell(
@@ -116,7 +116,13 @@ fn a_database_keeps_each_committed_row_through_moves_failures_and_a_restore() {
             lab.try_docker("node2", "exec shop-tools-1 ls /stopping")
                 .out
         });
-        lab.shell("node3", &format!("mount -o remount,size=20M {volumes}"));
+        // The first pass has arrived before the stop. The last one has a further file.
+        lab.shell("node3", &format!("ls {volumes}/shop_files.*/_data/random"));
+        lab.shell("node3", &format!("! cat /dev/zero >{volumes}/filler"));
+        lab.shell(
+            "node2",
+            &format!("echo late >{volumes}/shop_data/_data/late"),
+        );
         lab.try_docker("node2", "exec shop-tools-1 rm /hold");
     });
     assert_contains(&output.err, &["its disk is full"]);

@@ -7,7 +7,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::{BeginTransfer, Fetch, Install, MeasureDisk, Reservation, Reserve, Shipment, Started};
+use super::passes::Passes;
+use super::{
+    BeginTransfer, Install, MeasureDisk, Reservation, Reserve, Shipment, Started, whole_copy,
+};
 use crate::docker::{Container, ContainerIdBuf, ContainerKey, ContainerNameBuf, labels};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
@@ -42,7 +45,7 @@ enum Phase {
 pub(crate) struct Departure {
     phase: Phase,
     shipment: Shipment,
-    /// The state of each volume before its copy.
+    /// The state of each volume at the start of its last pass.
     usages: BTreeMap<String, Usage>,
 }
 
@@ -238,7 +241,7 @@ impl Departure {
         Ok(())
     }
 
-    /// Stops the containers, has the volumes copied, and commits.
+    /// Copies the volumes, stops the containers, copies what has changed, and commits.
     async fn copy(
         &mut self,
         services: &Services,
@@ -249,24 +252,18 @@ impl Departure {
         let transfer = self.shipment.transfer.clone();
         self.open(&services.inventories).await?;
         self.protect(services, target).await?;
+        let bytes = self.usages.values().map(|usage| usage.bytes).sum();
+        let passes = Passes::catch_up(site, target, &transfer, bytes, client).await;
+        self.update_run_states(site).await?;
+        let passes = passes?;
         tracing::info!(volumes = ?transfer.volumes, node = %target.name, "stops containers, and moves their volumes");
         for Recipe { id, .. } in self.recipes().into_iter().rev() {
             engine.unless_removed(id, engine.stop(id).await).await?;
         }
-        let mut done = 0;
-        for (name, usage) in &mut self.usages {
-            let volume = LocalVolume::open(site, name).await?;
-            *usage = volume.measure().await?;
-            let progress = |bytes| client.progress(done + bytes);
-            let fetch =
-                target.follow::<String>(Fetch::with(&transfer.id, transfer.from, name), progress);
-            let (copy, original) = tokio::try_join!(fetch, volume.digest())?;
-            if copy != original {
-                return Err(Error::conflict(format!("the copy of the volume {name} on {} differs from it", target.name))
-                    .with_hint("stop other programs that write to the volume; both file systems must store the same attributes"));
-            }
-            done += usage.bytes;
-        }
+        self.usages = match passes {
+            Some(passes) => passes.finish().await?,
+            None => whole_copy::send(site, target, &transfer, client).await?,
+        };
         // A power cut of this host must not revive a writer.
         for Recipe { id, .. } in self.recipes() {
             let updated = engine.set_restart_policy(id, None).await;
@@ -277,6 +274,26 @@ impl Departure {
         self.phase = Phase::Committed;
         let saved = self.save(site).await;
         saved.inspect_err(|_| self.phase = Phase::Copying)
+    }
+
+    /// Notes the containers that have ended or started during the passes. A job that has finished must not run again, on either node.
+    async fn update_run_states(&mut self, site: &Site) -> Result<()> {
+        let mut has_changed = false;
+        for (Arrival { recipe, .. }, should_run) in &mut self.shipment.containers {
+            if let Some(inspected) = site
+                .local
+                .inspect(&recipe.id)
+                .await
+                .unless(Fault::NotFound)?
+            {
+                has_changed |= *should_run != inspected.is_running();
+                *should_run = inspected.is_running();
+            }
+        }
+        if has_changed {
+            self.save(site).await?;
+        }
+        Ok(())
     }
 
     /// Fails with a conflict if a further container has one of the volumes, or if a container runs that may not.

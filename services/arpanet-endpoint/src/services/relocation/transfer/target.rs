@@ -2,13 +2,11 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 use std::{fs, io};
 
 use arpanet_util::file::replace_file_durably;
-use tokio::time::Instant;
 
-use super::{Fetch, Install, Reservation, Shipment, Started};
+use super::{Install, Reservation, Shipment, Started};
 use crate::docker::{ContainerIdBuf, ContainerKey, ContainerNameBuf, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::{Inventories, Owner, StoredState};
@@ -18,14 +16,13 @@ use crate::services::recipe::Arrival;
 use crate::services::successor::Successor;
 use crate::services::{Services, addresses, spares, start};
 use crate::transport::requests::Refresh;
-use crate::transport::{LocalLock, RemovalOptions, Reporter, Site, Streamed, retry_if_missing};
+use crate::transport::{LocalLock, RemovalOptions, Site, retry_if_missing};
 use crate::volumes::disk::{self, LocalVolume, Staging, staging_name};
 
 /// The file beside the data of a verified copy, until the receipt. It has the id of the transfer.
 const MARKER: &str = "arpanet2-transfer";
 /// The name of the marker after the transfer. Backups tell a moved volume from a new one by it.
 const FINISHED_MARKER: &str = "arpanet2-moved";
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 fn owner(transfer: &Transfer) -> Owner {
     Owner::Arrival(transfer.from, transfer.id.clone())
@@ -48,46 +45,12 @@ pub(crate) async fn reserve(inventories: Arc<Inventories>, request: Reservation)
     Ok(())
 }
 
-/// Handles [`Fetch`].
-pub(crate) fn fetch(inventories: &Arc<Inventories>, request: Fetch) -> Streamed {
-    let ((client, reply), shared) = (Reporter::new(), Arc::clone(inventories));
-    inventories.site.spawn(async move {
-        let (mut bytes, mut reported) = (0, Instant::now());
-        let progress = |count: usize| {
-            bytes += count as u64;
-            if reported.elapsed() >= PROGRESS_INTERVAL {
-                reported = Instant::now();
-                client.progress(bytes);
-            }
-        };
-        let Fetch { id, node, volume } = &request;
-        let _lock = shared.site.lock_locally(LocalLock::Transfer(id)).await;
-        let result = tokio::select! {
-            result = stage(&shared, &request, progress) => result,
-            () = client.closed() => return,
-        };
-        if result.is_err() {
-            let _ = disk::discard_staged(&shared, &[volume.clone()].into(), *node, id).await;
-        }
-        client.end(result).await;
-    });
-    reply
-}
-
-async fn stage(
-    inventories: &Inventories,
-    Fetch { id, node, volume }: &Fetch,
-    progress: impl FnMut(usize),
-) -> Result<String> {
-    let staging = Staging::new(*node, id, volume).open(inventories).await?;
-    let nodes = inventories.site.nodes();
-    let source = nodes.live_engine(*node)?;
-    staging.fetch(source, volume, progress).await?;
-    let (digest, ()) = tokio::try_join!(staging.digest(), staging.sync())?;
-    let id = id.clone();
+/// Notes that a staging volume is on the disk, and equals the volume of stopped containers.
+pub(super) async fn mark_verified(staging: &LocalVolume<'_>, id: &str) -> Result<()> {
+    let id = id.to_owned();
     let mark =
         move |path: &Path| replace_file_durably(&path.with_file_name(MARKER), id.as_bytes(), 0o600);
-    staging.access("store", mark).await.map(|()| digest)
+    staging.access("store", mark).await
 }
 
 /// Returns a volume of this node with whether it has the marker of a transfer, or `None` if it does not exist.

@@ -1,4 +1,4 @@
-//! The operations on directories that backups and restores share. All functions block.
+//! The operations on directories that backups, restores and moves share. All functions block.
 //!
 //! Containers choose the names and the symbolic links, so each access goes through an open directory, and follows no link.
 
@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, StatVfsMountFlags, StatxAttributes,
@@ -16,43 +16,66 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use crate::volumes::content::{MAX_DEPTH, SELINUX_LABEL, attributes, too_deep};
+use super::{MAX_DEPTH, SELINUX_LABEL, attributes, too_deep};
 
-pub(super) const NANOS_PER_SECOND: i64 = 1_000_000_000;
+pub(crate) const NANOS_PER_SECOND: i64 = 1_000_000_000;
+/// A file can change again within this time without getting other times. A write also sets them before it is complete.
+pub(crate) const SETTLING_NANOS: i64 = 2 * NANOS_PER_SECOND;
+/// The same while nothing writes, on a file system that stores fractions of seconds.
+const TICK_NANOS: i64 = 20_000_000;
 /// Copies leave a twentieth of a disk to its applications, and at most this.
 const MAX_RESERVE_BYTES: u64 = 1 << 30;
 
 /// The identity of a file on its host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Inode {
-    pub(super) device: (u32, u32),
-    pub(super) number: u64,
+pub(crate) struct Inode {
+    pub(crate) device: (u32, u32),
+    pub(crate) number: u64,
 }
 
 /// The metadata that shows whether a file has changed. Times are nanoseconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Status {
-    pub(super) kind: FileType,
-    pub(super) inode: Inode,
-    pub(super) size: u64,
-    pub(super) used_bytes: u64,
-    pub(super) modified: i64,
+pub(crate) struct Status {
+    pub(crate) kind: FileType,
+    pub(crate) inode: Inode,
+    pub(crate) size: u64,
+    pub(crate) used_bytes: u64,
+    pub(crate) modified: i64,
     /// Its `ctime`.
-    pub(super) changed: i64,
+    pub(crate) changed: i64,
+    /// The seconds and nanoseconds of `modified`, which ends in the year 2262.
+    pub(super) modified_time: (i64, u32),
+    /// Includes the type.
+    pub(super) mode: u32,
+    pub(super) owner: (u32, u32),
+    pub(super) links: u32,
+    /// The major and minor number of a device.
+    pub(super) device: [u32; 2],
     is_mount_root: bool,
 }
 
 impl Status {
-    pub(super) fn is_directory(&self) -> bool {
+    /// Whether any change of the file after `now` gives it another `ctime`. With `is_quiet`, nothing is writing at that moment.
+    pub(crate) fn is_settled(&self, now: i64, is_quiet: bool) -> bool {
+        let is_precise = is_quiet && self.changed % NANOS_PER_SECOND != 0;
+        let margin = if is_precise {
+            TICK_NANOS
+        } else {
+            SETTLING_NANOS
+        };
+        self.changed.saturating_add(margin) < now
+    }
+
+    pub(crate) fn is_directory(&self) -> bool {
         self.kind == FileType::Directory
     }
 
-    pub(super) fn is_file(&self) -> bool {
+    pub(crate) fn is_file(&self) -> bool {
         self.kind == FileType::RegularFile
     }
 
     /// Whether no link or rename leads from its directory into it. That is also true of a subvolume of btrfs.
-    pub(super) fn is_mount_point(&self, parent: &Self) -> bool {
+    pub(crate) fn is_mount_point(&self, parent: &Self) -> bool {
         self.is_mount_root || (self.is_directory() && self.inode.device != parent.inode.device)
     }
 }
@@ -63,21 +86,21 @@ fn nanos(time: StatxTimestamp) -> i64 {
 }
 
 /// Whether an entry has been removed, or replaced by one of another type, since it was listed.
-pub(super) fn has_vanished(error: &io::Error) -> bool {
+pub(crate) fn has_vanished(error: &io::Error) -> bool {
     let errno = Errno::from_io_error(error);
     error.kind() == io::ErrorKind::NotFound || matches!(errno, Some(Errno::NOTDIR | Errno::LOOP))
 }
 
 /// An open directory.
 #[derive(Debug)]
-pub(super) struct Directory {
-    pub(super) file: File,
+pub(crate) struct Directory {
+    pub(crate) file: File,
     depth: usize,
 }
 
 impl Directory {
     /// Opens a path of the engine that has no links. `root` is that of the engine.
-    pub(super) fn open(root: &Path, path: &Path) -> io::Result<Self> {
+    pub(crate) fn open(root: &Path, path: &Path) -> io::Result<Self> {
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
         let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
         let file = rustix::fs::openat2(File::open(root)?, path, flags, Mode::empty(), resolve)?;
@@ -87,7 +110,32 @@ impl Directory {
         })
     }
 
-    pub(super) fn enter(&self, name: impl AsRef<OsStr>) -> io::Result<Self> {
+    /// Opens a path of this process, whose last part is no link.
+    pub(super) fn at(path: &Path) -> io::Result<Self> {
+        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        Ok(Self {
+            file: rustix::fs::open(path, flags, Mode::empty())?.into(),
+            depth: 0,
+        })
+    }
+
+    /// Returns the directory and the name of a relative path. The empty path has the name `.`.
+    pub(super) fn locate<'a>(&self, path: &'a Path) -> io::Result<(Self, &'a OsStr)> {
+        let (file, depth) = (self.file.try_clone()?, self.depth);
+        let (mut directory, mut last) = (Self { file, depth }, None);
+        for component in path.components() {
+            let Component::Normal(name) = component else {
+                let message = "it leads out of the volume";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+            };
+            if let Some(parent) = last.replace(name) {
+                directory = directory.enter(parent)?;
+            }
+        }
+        Ok((directory, last.unwrap_or(OsStr::new("."))))
+    }
+
+    pub(crate) fn enter(&self, name: impl AsRef<OsStr>) -> io::Result<Self> {
         self.enter_with(name.as_ref(), ResolveFlags::empty())
     }
 
@@ -103,7 +151,7 @@ impl Directory {
     }
 
     /// Opens a directory in this one, and creates it first if it is missing. Only root can enter a new one.
-    pub(super) fn create(&self, name: impl AsRef<OsStr>) -> io::Result<Self> {
+    pub(crate) fn create(&self, name: impl AsRef<OsStr>) -> io::Result<Self> {
         match rustix::fs::mkdirat(&self.file, name.as_ref(), Mode::RWXU) {
             Ok(()) | Err(Errno::EXIST) => self.enter(name),
             Err(error) => Err(error.into()),
@@ -111,7 +159,7 @@ impl Directory {
     }
 
     /// Opens a regular file. Another type counts as missing.
-    pub(super) fn open_file(&self, name: impl AsRef<OsStr>, access: OFlags) -> io::Result<File> {
+    pub(crate) fn open_file(&self, name: impl AsRef<OsStr>, access: OFlags) -> io::Result<File> {
         let flags = access | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let mode = Mode::RUSR | Mode::WUSR;
         let file = File::from(rustix::fs::openat(&self.file, name.as_ref(), flags, mode)?);
@@ -122,11 +170,19 @@ impl Directory {
     }
 
     /// Returns a path that stays in this directory, whatever happens to its parents.
-    pub(super) fn join(&self, name: impl AsRef<Path>) -> PathBuf {
+    pub(crate) fn join(&self, name: impl AsRef<Path>) -> PathBuf {
         Path::new(&format!("/proc/self/fd/{}", self.file.as_raw_fd())).join(name)
     }
 
-    pub(super) fn names(&self) -> io::Result<Vec<OsString>> {
+    /// Returns the target of a symbolic link. Another type counts as missing.
+    pub(super) fn read_link(&self, name: &OsStr) -> io::Result<PathBuf> {
+        match rustix::fs::readlinkat(&self.file, name, Vec::new()) {
+            Err(Errno::INVAL) => Err(io::ErrorKind::NotFound.into()),
+            target => Ok(OsStr::from_bytes(target?.as_bytes()).into()),
+        }
+    }
+
+    pub(crate) fn names(&self) -> io::Result<Vec<OsString>> {
         let mut names = Vec::new();
         for entry in Dir::read_from(&self.file)? {
             let entry = entry?;
@@ -139,7 +195,7 @@ impl Directory {
     }
 
     /// Returns `None` for a missing entry.
-    pub(super) fn status(&self, name: impl AsRef<OsStr>) -> io::Result<Option<Status>> {
+    pub(crate) fn status(&self, name: impl AsRef<OsStr>) -> io::Result<Option<Status>> {
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
         let found = rustix::fs::statx(&self.file, name.as_ref(), flags, StatxFlags::BASIC_STATS);
         let found = match found {
@@ -156,35 +212,40 @@ impl Directory {
             used_bytes: found.stx_blocks * 512,
             modified: nanos(found.stx_mtime),
             changed: nanos(found.stx_ctime),
+            modified_time: (found.stx_mtime.tv_sec, found.stx_mtime.tv_nsec),
+            mode: found.stx_mode.into(),
+            owner: (found.stx_uid, found.stx_gid),
+            links: found.stx_nlink,
+            device: [found.stx_rdev_major, found.stx_rdev_minor],
             is_mount_root: found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT),
         }))
     }
 
     /// Same as [`status`](Self::status), and fails for a missing entry.
-    pub(super) fn require(&self, name: impl AsRef<OsStr>) -> io::Result<Status> {
+    pub(crate) fn require(&self, name: impl AsRef<OsStr>) -> io::Result<Status> {
         self.status(name)?
             .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    pub(super) fn is_read_only(&self) -> io::Result<bool> {
+    pub(crate) fn is_read_only(&self) -> io::Result<bool> {
         let flags = rustix::fs::fstatvfs(&self.file)?.f_flag;
         Ok(flags.contains(StatVfsMountFlags::RDONLY))
     }
 
     /// Returns the bytes that copies can still use on its file system.
-    pub(super) fn room(&self) -> io::Result<u64> {
+    pub(crate) fn room(&self) -> io::Result<u64> {
         let disk = rustix::fs::fstatvfs(&self.file)?;
         let reserve = (disk.f_blocks * disk.f_frsize / 20).min(MAX_RESERVE_BYTES);
         Ok((disk.f_bavail * disk.f_frsize).saturating_sub(reserve))
     }
 
     /// Writes all cached changes of its file system to the disk.
-    pub(super) fn sync(&self) -> io::Result<()> {
+    pub(crate) fn sync(&self) -> io::Result<()> {
         Ok(rustix::fs::syncfs(&self.file)?)
     }
 
     /// Deletes an entry with its content, if it exists. Fails at a mount point, and deletes nothing below that.
-    pub(super) fn remove(&self, name: impl AsRef<OsStr>) -> io::Result<()> {
+    pub(crate) fn remove(&self, name: impl AsRef<OsStr>) -> io::Result<()> {
         let name = name.as_ref();
         match rustix::fs::unlinkat(&self.file, name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => return Ok(()),
@@ -202,7 +263,7 @@ impl Directory {
 }
 
 /// Sets the time of a file's last modification.
-pub(super) fn set_modified(path: &Path, nanos: i64) -> io::Result<()> {
+pub(crate) fn set_modified(path: &Path, nanos: i64) -> io::Result<()> {
     let times = Timestamps {
         last_access: Timespec {
             tv_sec: 0,
@@ -220,7 +281,7 @@ pub(super) fn set_modified(path: &Path, nanos: i64) -> io::Result<()> {
 /// Gives a file the owner, the mode and the extended attributes of another one. It changes only what differs, because SMB and FAT refuse most changes.
 ///
 /// The owner is set first, because that clears the bits setuid and setgid, and the capabilities.
-pub(super) fn copy_permissions(model: &Path, path: &Path) -> io::Result<()> {
+pub(crate) fn copy_permissions(model: &Path, path: &Path) -> io::Result<()> {
     let (wanted, present) = (model.symlink_metadata()?, path.symlink_metadata()?);
     if (wanted.uid(), wanted.gid()) != (present.uid(), present.gid()) {
         lchown(path, Some(wanted.uid()), Some(wanted.gid()))?;
@@ -244,7 +305,7 @@ pub(super) fn copy_permissions(model: &Path, path: &Path) -> io::Result<()> {
 }
 
 /// Gives a directory the SELinux label of another file, so that its new files inherit that. Hosts without SELinux have none.
-pub(super) fn copy_label(model: &Path, directory: &Path) {
+pub(crate) fn copy_label(model: &Path, directory: &Path) {
     let mut label = [0; 1024];
     if let Ok(length) = rustix::fs::lgetxattr(model, SELINUX_LABEL, &mut label[..]) {
         let flags = XattrFlags::empty();

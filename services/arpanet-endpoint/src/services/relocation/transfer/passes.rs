@@ -14,6 +14,22 @@ use crate::volumes::{Usage, pipe};
 /// A pass of at most this size is so short that a further one would not shorten the stop.
 const SHORT_PASS_BYTES: u64 = 16 << 20;
 
+/// The memory that each node needs for each file, with a margin.
+const MEMORY_BYTES_PER_FILE: u64 = 1 << 10;
+/// The passes may use an eighth of a host's memory.
+const MEMORY_DIVISOR: u64 = 8;
+
+/// Whether the target knows passes, and both hosts have the memory for the state of this number of files.
+async fn are_possible(site: &Site, target: &Engine, files: u64) -> Result<bool> {
+    for engine in [&site.local, target] {
+        let memory = engine.get("/info").await?["MemTotal"].as_u64();
+        if memory.is_some_and(|bytes| files * MEMORY_BYTES_PER_FILE > bytes / MEMORY_DIVISOR) {
+            return Ok(false);
+        }
+    }
+    Ok(target.capability >= Capability::OPERATIONS)
+}
+
 /// The open request for the copies of a transfer. If it is dropped before [its end](Self::finish), the target removes them.
 pub(super) struct Passes<'a> {
     site: &'a Site,
@@ -25,17 +41,19 @@ pub(super) struct Passes<'a> {
 }
 
 impl<'a> Passes<'a> {
-    /// Copies volumes of this size while their containers run, until the passes are short or no longer shrink.
+    /// Copies the volumes while their containers run, until the passes are short or no longer shrink.
     ///
-    /// Returns `None` for a target of 0.1.6, which needs a [whole copy](super::whole_copy).
+    /// Returns `None` if the transfer needs a [whole copy](super::whole_copy).
     pub(super) async fn catch_up(
         site: &'a Site,
         target: &Engine,
         transfer: &Transfer,
-        bytes: u64,
+        usages: &BTreeMap<String, Usage>,
         client: &'a Reporter,
     ) -> Result<Option<Self>> {
-        if target.capability < Capability::OPERATIONS {
+        let total = |field: fn(&Usage) -> u64| usages.values().map(field).sum::<u64>();
+        let (bytes, files) = (total(|usage| usage.bytes), total(|usage| usage.files));
+        if !are_possible(site, target, files).await? {
             return Ok(None);
         }
         let (names, (body, stream)) = (transfer.volumes.iter().cloned(), response::streamed_body());

@@ -252,8 +252,7 @@ impl Departure {
         let transfer = self.shipment.transfer.clone();
         self.open(&services.inventories).await?;
         self.protect(services, target).await?;
-        let bytes = self.usages.values().map(|usage| usage.bytes).sum();
-        let passes = Passes::catch_up(site, target, &transfer, bytes, client).await;
+        let passes = Passes::catch_up(site, target, &transfer, &self.usages, client).await;
         self.update_run_states(site).await?;
         let passes = passes?;
         tracing::info!(volumes = ?transfer.volumes, node = %target.name, "stops containers, and moves their volumes");

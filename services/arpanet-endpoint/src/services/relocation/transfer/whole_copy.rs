@@ -1,4 +1,6 @@
 //! The copy to or from a node of 0.1.6, which knows no passes. The target fetches an archive of each volume after the stop.
+//!
+//! It needs no memory for each file, so it also serves volumes with too many files for passes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

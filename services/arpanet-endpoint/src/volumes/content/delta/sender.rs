@@ -132,7 +132,9 @@ impl Sender {
             if is_last {
                 return Err(io::Error::other("its files have changed during the copy"));
             }
-            tree.nodes.entry(id).and_modify(|node| node.changed = None);
+            tree.nodes
+                .entry(id)
+                .and_modify(|node| Arc::make_mut(node).changed = None);
         }
         let digest = tree.digest(|id| self.contents.get(&id))?;
         output.send(&Change::End { digest, is_last })?;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use rustix::fs::FileType;
 use serde::{Deserialize, Serialize};
@@ -92,7 +93,7 @@ impl Node {
 pub(super) struct Tree {
     /// By their paths, so a directory precedes its content. The root has the empty path.
     pub(super) names: BTreeMap<OsString, FileId>,
-    pub(super) nodes: HashMap<FileId, Box<Node>>,
+    pub(super) nodes: HashMap<FileId, Arc<Node>>,
 }
 
 impl Tree {
@@ -111,8 +112,8 @@ impl Tree {
             if !tree.nodes.contains_key(&id) {
                 let changed = status.is_settled(now, is_quiet).then_some(status.changed);
                 let node = match self.nodes.get(&id) {
-                    Some(node) if node.is_untouched(changed, status.size) => node.clone(),
-                    _ => Box::new(Node::read(found, changed)?),
+                    Some(node) if node.is_untouched(changed, status.size) => Arc::clone(node),
+                    _ => Arc::new(Node::read(found, changed)?),
                 };
                 tree.nodes.insert(id, node);
             }

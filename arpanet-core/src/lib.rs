@@ -44,7 +44,7 @@ use self::addresses::port;
 #[doc(inline)]
 pub use self::addresses::{addr, claim, ingress, name, network};
 #[doc(inline)]
-pub use self::deployments::{application, backup, cluster_api, deployment, relocation};
+pub use self::deployments::{application, backup, cluster_api, deployment, leadership, relocation};
 #[cfg(any(test, fuzzing))]
 pub use self::features::fuzzing;
 #[cfg(feature = "mock")]

@@ -7,7 +7,7 @@ use arpanet_core::cluster::StateChange;
 use arpanet_core::{Error, ErrorKind, Result};
 use clap::Args;
 
-use super::{containers, label};
+use super::{containers, label, status};
 use crate::applications;
 use crate::context::CommandContext;
 use crate::node_lookup::NodeNames;
@@ -141,6 +141,16 @@ fn describe(change: &StateChange, nodes: &NodeNames) -> String {
             );
             (format!("application {}", service.name), removed, state)
         }
+        StateChange::Leader {
+            group,
+            passing,
+            removed,
+            ..
+        } => (
+            format!("leader {group}"),
+            removed,
+            status::describe_leaders(passing.iter(), nodes),
+        ),
         _ => return "unknown".to_owned(),
     };
     format!("{subject}: {}", if *removed { "removed" } else { &state })

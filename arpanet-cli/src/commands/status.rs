@@ -11,6 +11,7 @@ use arpanet_client::{ListedInstance, ListedService, Status};
 use arpanet_core::Result;
 use arpanet_core::application::Applications;
 use arpanet_core::discovery::Health;
+use arpanet_core::leadership::{GroupMember, MemberRole};
 use clap::Args;
 use itertools::Itertools;
 use serde::Serialize;
@@ -35,7 +36,7 @@ pub(crate) struct StatusArgs {
     #[arg(short, long)]
     all: bool,
     /// Exit with 1 if the cluster is degraded: a node is down, stopped or disconnected, the catalog is unreachable, a container of a
-    /// service does not serve, an ingress port has no instance, or a container or volume exists twice
+    /// service does not serve, an ingress port has no instance, a group has no leader, or a container or volume exists twice
     #[arg(long)]
     check: bool,
 }
@@ -93,6 +94,7 @@ fn render(
         render_header(status),
         nodes::render(&rows) + &omitted,
         summarize_projects(applications, limit(MAX_SERVICES)),
+        summarize_groups(status, limit(MAX_SERVICES)),
         match all {
             true => services::render(&status.services, &NodeNames::new(status)),
             false => summarize_services(&status.services),
@@ -152,6 +154,42 @@ fn summarize_projects(all: &Applications, limit: usize) -> String {
         it.running == it.expected && it.deploy.is_none()
     });
     applications::render(&listed) + &omitted
+}
+
+/// Formats a row for each group with a leader check. Returns an empty text if there is none.
+fn summarize_groups(status: &Status, limit: usize) -> String {
+    let mut listed = Vec::from_iter(&status.groups);
+    if listed.is_empty() {
+        return String::new();
+    }
+    let omitted = cut(&mut listed, limit, |group| group.leader().is_some());
+    let nodes = NodeNames::new(status);
+    let rows = listed.iter().map(|group| {
+        let others = group
+            .members
+            .iter()
+            .filter(|member| member.role != MemberRole::Leader);
+        let mut others = others.map(|member| format!("{} ({})", member.container, member.role));
+        vec![
+            group.name(),
+            describe_leaders(group.passing(), &nodes),
+            others.join(", "),
+        ]
+    });
+    table(&["GROUP", "LEADER", "OTHER MEMBERS"], rows) + &omitted
+}
+
+/// Formats the members that pass their leader checks.
+pub(super) fn describe_leaders<'a>(
+    passing: impl Iterator<Item = &'a GroupMember>,
+    nodes: &NodeNames,
+) -> String {
+    let names = passing.map(|member| format!("{} on {}", member.container, nodes.of(member.node)));
+    match &Vec::from_iter(names)[..] {
+        [] => "none".to_owned(),
+        [leader] => leader.clone(),
+        several => format!("none, because {} pass", several.join(" and ")),
+    }
 }
 
 /// Formats a row for each service that is not built in. Returns an empty text if there is none.

@@ -103,12 +103,57 @@ pub const PROXY_SERVICE: &str = "arpanet2-https/proxy";
 pub const COMPOSE_PREFIX: &str = "com.docker.compose.";
 const COMPOSE_LABELS: [&str; 2] = ["com.docker.compose.project", "com.docker.compose.service"];
 const MAX_OWNER_CHARACTERS: usize = 200;
+pub(crate) const GROUP_LABEL: &str = "arpanet.group";
+pub(crate) const LEADER_LABEL: &str = "arpanet.leader";
+/// Separates the project from the name in the [id of a group](crate::leadership::Group::id).
+pub const GROUP_MARK: &str = "/@";
+
+/// Returns the id of a container's group, if the container has a leader check. Single commands and hooks are no members.
+pub(crate) fn led_group(labels: &BTreeMap<String, String>) -> Option<String> {
+    let setting = |name: &str| {
+        let value = labels.get(name)?.trim().trim_matches(['"', '\'']);
+        (!value.is_empty()).then_some(value)
+    };
+    setting(LEADER_LABEL)?;
+    let is_hook = setting("com.docker.compose.hook").is_some()
+        && setting("com.docker.compose.container-number").is_none();
+    if is_one_off(labels) || is_hook {
+        return None;
+    }
+    let project = labels.get(COMPOSE_LABELS[0]).map_or("", String::as_str);
+    let name = setting(GROUP_LABEL)?.to_lowercase();
+    Some(format!("{project}{GROUP_MARK}{name}"))
+}
+
+/// Returns the name that the group with this id has in DNS.
+#[must_use]
+pub fn group_host_name(id: &str) -> &str {
+    id.rsplit_once(GROUP_MARK).map_or(id, |(_, name)| name)
+}
+
+/// Returns `PROJECT/NAME` for the group with this id, or only the name outside of a project.
+pub(crate) fn group_name(id: &str) -> String {
+    let name = id.replace(GROUP_MARK, "/");
+    name.trim_start_matches('/').to_owned()
+}
 
 /// Returns the [name](crate::ingress::IngressStatus::service) under which a container requests its public ports. Containers with one name share a port.
 ///
 /// `service` is the name with which the container is registered in discovery.
 #[must_use]
 pub fn port_owner(
+    container: &str,
+    service: Option<&str>,
+    labels: &BTreeMap<String, String>,
+) -> String {
+    match led_group(labels) {
+        Some(id) => group_name(&id).chars().take(MAX_OWNER_CHARACTERS).collect(),
+        None => service_name(container, service, labels),
+    }
+}
+
+/// Same as [`port_owner`], regardless of the container's group.
+pub(crate) fn service_name(
     container: &str,
     service: Option<&str>,
     labels: &BTreeMap<String, String>,

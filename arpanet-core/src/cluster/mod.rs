@@ -45,6 +45,8 @@ mod health;
 
 mod traffic;
 
+mod groups;
+
 mod ingress;
 
 mod node;

@@ -449,6 +449,21 @@ pub trait Overlay: fmt::Debug + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Resets the open TCP connections that this node's containers and its clients of ingress have to these `servers`.
+    ///
+    /// The servers need not be reachable. Connections from the `spared` addresses stay, and new ones are not affected. The resets can
+    /// arrive after the call has returned. Only backends with [`redirects`](OverlayCapabilities::redirects) are called. The default does nothing.
+    ///
+    /// Optional. Without it, clients stay connected to the former leader of a group.
+    async fn reset_connections(
+        &self,
+        servers: &BTreeSet<AppAddr>,
+        spared: &BTreeSet<AppAddr>,
+    ) -> Result<()> {
+        let _ = (servers, spared);
+        Ok(())
+    }
+
     /// Sets whether the container with this namespace refuses connections from outside, on all its links. This also ends open ones.
     ///
     /// The container can still connect to others. The setting lasts as long as the namespace, and a missing namespace is no error.

@@ -210,6 +210,31 @@ fn register_applications(registry: &mut Registry, state: &ClusterState) {
         set_count(&running, &labels, service.running);
         set_count(&expected, &labels, service.expected);
     }
+    let [leaders, members] = [(); 2].map(|()| Family::<Labels, Gauge>::default());
+    for group in &state.status.groups {
+        let mut labels = vec![("group", label_value(&group.name()))];
+        set_count(&leaders, &labels, group.passing().count());
+        for member in &group.members {
+            labels.truncate(1);
+            labels.push(("container", member.container.to_string()));
+            labels.push(("node", member.node.to_string()));
+            set_count(
+                &members,
+                &labels,
+                usize::from(group.leader() == Some(member)),
+            );
+        }
+    }
+    registry.register(
+        "group_leaders",
+        "Members that pass their leader check, by group",
+        leaders,
+    );
+    registry.register(
+        "group_member_leads",
+        "Whether the group's name leads to the member, by group, container and node",
+        members,
+    );
     let expiries = Family::<Labels, Gauge>::default();
     for url in state.https.urls.iter().filter(|url| url.route.is_secure()) {
         let labels = vec![

@@ -209,6 +209,14 @@ impl Subsystem for ClusterDns {
                 hiding.set_hidden_subnets(foreign.borrow_and_update().clone());
             }
         });
+        let (mut group_names, naming) = (context.group_names(), Arc::clone(&server));
+        server.set_group_names(group_names.borrow_and_update().clone());
+        tasks.spawn_boxed(async move {
+            while group_names.changed().await.is_ok() {
+                let names = group_names.borrow_and_update().clone();
+                naming.set_group_names(names);
+            }
+        });
         let (file_changes, changed_files) = watch::channel(());
         tasks.spawn_boxed(resolv_conf::follow(
             Arc::clone(&server),

@@ -91,6 +91,8 @@ pub enum ProblemKind {
     DiskLimit,
     /// A container has crashed or run out of memory in the last hour, and runs again.
     Restarted,
+    /// No member of a group passes its leader check, or several do.
+    Leader,
     /// A kind of a later version.
     #[serde(other)]
     Unknown,
@@ -116,6 +118,7 @@ impl ProblemKind {
         Self::Url,
         Self::Backup,
         Self::Alerts,
+        Self::Leader,
     ];
 }
 
@@ -139,7 +142,7 @@ pub enum ProblemLevel {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Subject {
-    /// `node`, `container`, `service`, `network`, `port`, `url`, `proxy` or `receiver`.
+    /// `node`, `container`, `service`, `group`, `network`, `port`, `url`, `proxy` or `receiver`.
     pub kind: String,
     /// The address of a node, `NODE/NAME` for a container, or else the name.
     pub id: String,

@@ -12,6 +12,7 @@ use arpanet_core::admission::PasswordVerifier;
 use arpanet_core::cluster::NodeStatus;
 use arpanet_core::discovery::Health;
 use arpanet_core::health::ContainerHealth;
+use arpanet_core::leadership::Group;
 use arpanet_core::network::{NetworkId, NetworkProblem, NetworkSettings, NetworkStatus};
 use arpanet_core::overlay::RelayedPath;
 use arpanet_core::roster::Role;
@@ -66,6 +67,9 @@ pub struct Status {
     pub nodes: Vec<NodeStatus>,
     /// All services of the cluster.
     pub services: Vec<ListedService>,
+    /// The groups with the label `arpanet.leader`, in which a member runs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<Group>,
     /// Whether the service catalog is unreachable, so that `services` can be outdated.
     #[serde(default)]
     pub stale: bool,
@@ -132,6 +136,7 @@ impl Status {
             closed_ingress_nodes: Vec::new(),
             downtimes_s: BTreeMap::new(),
             uptime_s: None,
+            groups: Vec::new(),
             embedded_in: None,
         }
     }

@@ -152,6 +152,7 @@ export interface Details {
   disconnected_nodes: string[];
   relayed_nodes?: Record<string, RelayedPath>;
   downtimes_s: Record<string, number>;
+  groups?: { id: string; members: { node: string; container: string; role: string }[] }[];
   networks: NetworkDetails[];
   ingress: IngressPort[];
   urls: UrlStatus[];

@@ -20,7 +20,7 @@ import { path } from "./routes.js";
  * @property {Container[]} containers
  */
 /** @typedef {Item & NodeDetails & NodeFields} Node */
-/** @typedef {Item & { node: Node, shown: ShownContainer, health?: Health, project?: string, networks: Network[] }} Container */
+/** @typedef {Item & { node: Node, shown: ShownContainer, health?: Health, project?: string, networks: Network[], role?: Status }} Container */
 /** @typedef {Item & NetworkDetails & { containers: Container[] }} Network */
 /** @typedef {{ instance: Instance, status: Status, node?: Node, container?: Container }} Provider */
 /** @typedef {Item & { providers: Provider[], isBuiltIn: boolean, application?: Application }} Service */
@@ -70,9 +70,11 @@ export function buildModel(state, details) {
   const nodeAt = buildNodes(state, details, levelOf);
   const networks = details.networks.map((network) => toNetwork(network, levelOf));
   const containers = buildContainers(state, nodeAt, networks, levelOf);
+  const roles = rolesOfMembers(details);
   /** @type {Map<string, Container>} */
   const containerAt = new Map();
   for (const container of containers) {
+    container.role = roles.get(`${container.node.address}/${container.name}`);
     // A stopped container keeps its address in its settings, while another one can use it.
     const isPreferred = container.shown.state === "running" && container.node.isCurrent;
     for (const { ip } of container.shown.addresses) if (isPreferred || !containerAt.has(ip)) containerAt.set(ip, container);
@@ -90,6 +92,24 @@ export function buildModel(state, details) {
     urls: details.urls.map((url) => toUrl(url, levelOf)),
     backups: details.backups.map((service) => toBackups(service, levelOf)),
   };
+}
+
+/**
+ * @param {Details} details
+ * @returns {Map<string, Status>} The role of each container with a leader check, by `NODE/NAME`.
+ */
+function rolesOfMembers({ groups }) {
+  const roles = new Map();
+  for (const { id, members } of groups ?? []) {
+    const name = id.split("/@").at(-1);
+    const leaders = members.filter(({ role }) => role === "leader").length;
+    for (const { node, container, role } of members) {
+      let shown = status(role === "standby" ? "off" : "unknown", `${role} in ${name}`);
+      if (role === "leader") shown = leaders === 1 ? status("ok", `leader of ${name}`) : status("failure", `one of ${leaders} leaders of ${name}`);
+      roles.set(`${node}/${container}`, shown);
+    }
+  }
+  return roles;
 }
 
 /**
@@ -278,6 +298,7 @@ function buildServices(state, nodeAt, containerAt, levelOf) {
 export function statusOfInstance(health, isDrained) {
   if (health === "passing") return status("ok", "passing");
   if (health === "starting") return status("pending", "starting");
+  if (health === "standby") return status("off", "standby");
   if (health === "suspended" || health === "unreachable") return status("unknown", "unreachable");
   return isDrained || health === "drained" ? status("off", "drained") : status("failure", "failing");
 }

@@ -7,6 +7,7 @@ use arpanet_client::problems::{Problem, ProblemKind};
 use arpanet_client::{ListedIngress, ListedNetwork, NodeClient, NodeSummary, StackInfo};
 use arpanet_core::backup::ServiceBackups;
 use arpanet_core::cluster::NodeStatus;
+use arpanet_core::leadership::Group;
 use arpanet_core::overlay::RelayedPath;
 use arpanet_core::{NodeAddr, Result};
 use serde::Serialize;
@@ -23,6 +24,7 @@ pub(crate) struct Details {
     disconnected_nodes: Vec<NodeAddr>,
     relayed_nodes: BTreeMap<NodeAddr, RelayedPath>,
     downtimes_s: BTreeMap<NodeAddr, u64>,
+    groups: Vec<Group>,
     networks: Vec<ListedNetwork>,
     ingress: Vec<ListedIngress>,
     urls: Vec<UrlStatus>,
@@ -72,6 +74,7 @@ impl Details {
             disconnected_nodes: status.disconnected_nodes,
             relayed_nodes: status.relayed_nodes,
             downtimes_s: status.downtimes_s,
+            groups: status.groups,
             networks: networks?,
             ingress: ingress?,
             // A node without Docker, or without the Cargo feature `backups`, refuses the request.

@@ -12,6 +12,8 @@ use arpanet_core::discovery::NameForm;
 #[derive(Debug, Default)]
 pub(crate) struct DeclaredNames {
     in_cluster: HashMap<AppNet, BTreeSet<String>>,
+    /// The names of the groups that have a leader check.
+    groups: HashMap<AppNet, BTreeSet<String>>,
     on_host: HashMap<String, BTreeSet<String>>,
     /// For each address of a container: its host-local networks, each with the cluster's networks that follow it.
     local_networks: HashMap<Ipv4Addr, Vec<(String, Vec<AppNet>)>>,
@@ -21,12 +23,17 @@ impl DeclaredNames {
     /// See [`DnsServer::set_declared_names`](crate::DnsServer::set_declared_names).
     pub(crate) fn set_names(&mut self, names: BTreeMap<String, BTreeSet<String>>) {
         self.in_cluster.clear();
+        self.groups.clear();
         self.on_host.clear();
         for (network, names) in names {
-            match network.parse() {
-                Ok(net) => self.in_cluster.insert(net, names),
-                Err(_) => self.on_host.insert(network, names),
+            let Ok(net) = network.parse() else {
+                self.on_host.insert(network, names);
+                continue;
             };
+            for group in names.iter().filter_map(|name| name.strip_prefix('@')) {
+                self.groups.entry(net).or_default().insert(group.to_owned());
+            }
+            self.in_cluster.insert(net, names);
         }
     }
 
@@ -48,6 +55,11 @@ impl DeclaredNames {
             NameForm::Service => names.contains(&format!("{name}.service")),
             NameForm::Bare | NameForm::Expanded => names.contains(name),
         })
+    }
+
+    /// Whether a group of this network has the name.
+    pub(crate) fn has_group(&self, net: AppNet, name: &str, form: NameForm) -> bool {
+        form != NameForm::Service && self.groups.get(&net).is_some_and(|all| all.contains(name))
     }
 
     /// Whether the name is in a host-local network that the client searches before `net`.

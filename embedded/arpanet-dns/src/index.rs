@@ -82,6 +82,8 @@ pub(crate) struct MatchingInstances<'a> {
 pub(crate) struct Index {
     /// All instances, including unhealthy ones.
     instances: HashMap<InstanceId, Instance>,
+    /// The `instances` with the names of groups. Discovery lacks them.
+    group_ids: BTreeSet<InstanceId>,
     members: BTreeMap<NodeAddr, Member>,
     /// The names of services and containers with hyphens for underscores, including unavailable ones.
     names: HashMap<Box<str>, NameEntry>,
@@ -134,6 +136,18 @@ impl Index {
         self.republish(|instance| has_id_prefix(instance, &changed));
     }
 
+    /// Replaces the instances with the names of groups.
+    pub(crate) fn set_group_names(&mut self, instances: Vec<Instance>) {
+        let ids = instances.iter().map(|instance| instance.id.clone());
+        let earlier = std::mem::replace(&mut self.group_ids, ids.collect());
+        for id in &earlier - &self.group_ids {
+            self.remove(&id);
+        }
+        for instance in instances {
+            self.upsert(instance);
+        }
+    }
+
     fn republish(&mut self, is_affected: impl Fn(&Instance) -> bool) {
         let affected = self.instances.values().filter(|it| is_affected(it));
         for instance in Vec::from_iter(affected.cloned()) {
@@ -146,7 +160,8 @@ impl Index {
     pub(crate) fn apply_instances(&mut self, change: Change<InstanceId, Instance>) {
         match change {
             Change::Snapshot(set) => {
-                let is_removed = |id: &&InstanceId| !set.contains_key(*id);
+                let is_removed =
+                    |id: &&InstanceId| !set.contains_key(*id) && !self.group_ids.contains(*id);
                 let removed: Vec<_> = self.instances.keys().filter(is_removed).cloned().collect();
                 for id in removed {
                     self.remove(&id);
@@ -245,7 +260,7 @@ impl Index {
                 id: instance.id.clone(),
                 net: instance.net,
                 is_service: instance.is_service(),
-                is_first_name: number == 0,
+                is_first_name: number == 0 && !self.group_ids.contains(&instance.id),
                 health,
                 tags: instance
                     .tags
@@ -367,7 +382,7 @@ impl Index {
         matching
     }
 
-    /// Returns the first of the client's networks that has the name. `None` if none of them has a matching instance.
+    /// Returns the first of the client's networks that has the name. `None` if none of them has a matching instance or a group of that name.
     ///
     /// Health and tags do not affect the choice, because the name can belong to another project in the next network.
     fn first_network(&self, matching: MatchingInstances<'_>) -> Option<AppNet> {
@@ -375,7 +390,13 @@ impl Index {
         let has_instance = |matching: MatchingInstances<'_>, net: AppNet| {
             matching.ranked().any(|(_, target)| target.net == Some(net))
         };
-        let found = (networks.iter()).position(|net| has_instance(matching, *net))?;
+        // While no member of a group runs, its writers must not reach a service of another project, or a server outside.
+        let found = networks.iter().position(|net| {
+            has_instance(matching, *net)
+                || self
+                    .declared
+                    .has_group(*net, matching.name, matching.scope.form)
+        })?;
         let with_any_tag = MatchingInstances {
             tag: None,
             ..matching

@@ -248,6 +248,7 @@ impl DnsServer {
     /// Replaces the names of the existing containers, in lower case. Such a name stays in its network while no container with it runs.
     ///
     /// A key is the subnet of a network of the cluster, or the name of a host-local network. The service `web` is `web.service`.
+    /// The group `db` is `@db`, and no other source answers for its name.
     pub fn set_declared_names(&self, names: BTreeMap<String, BTreeSet<String>>) {
         self.handler.index_mut().declared.set_names(names);
     }
@@ -269,6 +270,11 @@ impl DnsServer {
     /// The server identifies networks by their subnet. On these nodes, the subnet belongs to another network than on this host.
     pub fn set_hidden_subnets(&self, hidden: BTreeSet<(NodeAddr, AppNet)>) {
         self.handler.index_mut().set_hidden(hidden);
+    }
+
+    /// Replaces the instances with the [names of groups](arpanet_core::cluster::SubsystemContext::group_names), which discovery lacks.
+    pub fn set_group_names(&self, instances: Vec<Instance>) {
+        self.handler.index_mut().set_group_names(instances);
     }
 
     /// Sets the containers whose instances have no names, by their nodes and names. Replaces those of an earlier call.

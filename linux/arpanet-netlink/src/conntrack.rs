@@ -1,4 +1,4 @@
-//! Deletes entries of connection tracking. Attribute numbers are those of `linux/netfilter/nfnetlink_conntrack.h`.
+//! Lists and deletes entries of connection tracking. Attribute numbers are those of `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::io;
 use std::io::ErrorKind::{NotFound, ResourceBusy};
@@ -28,6 +28,8 @@ const COUNT_FILE: &str = "/proc/sys/net/netfilter/nf_conntrack_count";
 pub struct TrackedConnection {
     /// The protocol.
     pub protocol: TransportProtocol,
+    /// The client.
+    pub source: SocketAddrV4,
     /// The destination that the client has used.
     pub destination: SocketAddrV4,
     /// The destination after NAT.
@@ -49,6 +51,7 @@ impl TrackedConnection {
         let status = u32::from_be_bytes(*find(entry, &[CTA_STATUS])?.first_chunk()?);
         Some(Self {
             protocol: protocols.find(|protocol| protocol.number() == number)?,
+            source: address(CTA_TUPLE_ORIG, 1)?,
             destination: address(CTA_TUPLE_ORIG, 2)?,
             server: address(CTA_TUPLE_REPLY, 1)?,
             has_reply: status & IPS_SEEN_REPLY != 0,
@@ -57,6 +60,26 @@ impl TrackedConnection {
 }
 
 impl Namespace {
+    /// Returns the selected connections. Blocks while it reads all connections.
+    ///
+    /// # Errors
+    /// Those of the kernel, for example if it lacks the module `nf_conntrack_netlink`.
+    pub fn tracked_connections(
+        &self,
+        is_selected: impl Fn(&TrackedConnection) -> bool + Send,
+    ) -> Result<Vec<TrackedConnection>> {
+        let list = move || -> io::Result<Vec<TrackedConnection>> {
+            let mut selected = Vec::new();
+            let request = netfilter::message(IPCTNL_MSG_CT_GET, NLM_F_DUMP, &attributes());
+            netfilter::query(&request, |entry| {
+                selected.extend(TrackedConnection::parse(entry).filter(&is_selected));
+            })?;
+            Ok(selected)
+        };
+        self.run(list)?
+            .context("list connections", "can't list tracked connections")
+    }
+
     /// Deletes the selected connections, so that their next packet passes the NAT rules again. Blocks while it reads all connections.
     ///
     /// A connection stays if it gets its first reply meanwhile, and would not be selected with it. Otherwise, its client could wait for ever.

@@ -13,6 +13,7 @@ use crate::container_links::is_container_link;
 use crate::lost_addresses::{probe_after_changes, watch_nodes};
 use crate::path_mtu::probe_paths;
 use crate::peer_monitor::PING_INTERVAL;
+use crate::resets::run_resets;
 use crate::transport::RunningTransport;
 
 /// Time after a launch until the routes of a previous process are deleted, unless their peers have been configured again.
@@ -31,6 +32,7 @@ pub(crate) fn spawn<S: RunningTransport>(transport: &Arc<S>) -> JoinSet<()> {
     tasks.spawn_boxed(probe_paths(Arc::downgrade(transport)));
     tasks.spawn_boxed(watch_nodes(Arc::downgrade(transport)));
     tasks.spawn_boxed(probe_after_changes(Arc::downgrade(transport)));
+    tasks.spawn_boxed(run_resets(Arc::downgrade(transport)));
     tasks
 }
 

@@ -21,6 +21,7 @@ mod prefixes;
 mod prober;
 mod redirects;
 mod refusals;
+mod resets;
 mod router;
 mod routing_policy;
 mod routing_state;

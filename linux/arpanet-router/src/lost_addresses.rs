@@ -114,7 +114,9 @@ impl Router {
         for (container, (ip, servers)) in clients {
             let probed = async {
                 match self.container_namespace(ip).await? {
-                    Some(client) => run_blocking(move || client.run(|| probe(&servers))).await,
+                    Some(client) => {
+                        run_blocking(move || client.run(|| probe(|ip| servers.contains(ip)))).await
+                    }
                     None => Ok(Ok(())),
                 }
             };
@@ -127,15 +129,19 @@ impl Router {
     }
 }
 
+/// Deletes the kernel's table with the name of an empty one. That counts as installed if the kernel has no rules under its name.
+pub(crate) fn remove(router: &Namespace, empty: &Table) -> Result<()> {
+    match empty.is_installed(router) {
+        Ok(false) => empty.delete(router),
+        _ => Ok(()),
+    }
+}
+
 /// The table exists only while it is needed, because each forwarded packet passes it.
 fn install(router: &Namespace, [unreachable, ended]: &[BTreeSet<Ipv4Addr>; 2]) -> Result<()> {
     let table = Table::new(TABLE_NAME);
     if unreachable.is_empty() && ended.is_empty() {
-        // An empty table counts as installed if the kernel has no rules under its name.
-        return match table.is_installed(router) {
-            Ok(false) => table.delete(router),
-            _ => Ok(()),
-        };
+        return remove(router, &table);
     }
     let set = |name, ips: &BTreeSet<Ipv4Addr>| {
         let keys = ips.iter().map(|ip| ip.octets().to_vec());
@@ -170,20 +176,24 @@ fn install(router: &Namespace, [unreachable, ended]: &[BTreeSet<Ipv4Addr>; 2]) -
     })
 }
 
-/// Sends a probe to each connection of the calling thread's network namespace with one of these servers.
-fn probe(servers: &BTreeSet<Ipv4Addr>) -> std::io::Result<()> {
-    const IPPROTO_RAW: i32 = 255;
-    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(IPPROTO_RAW)))?;
+/// Sends a probe to each connection of the calling thread's network namespace whose other end is selected.
+pub(crate) fn probe(is_selected: impl Fn(&Ipv4Addr) -> bool) -> std::io::Result<()> {
+    let socket = probe_socket()?;
     for (client, server) in established_connections() {
-        if servers.contains(server.ip()) {
+        if is_selected(server.ip()) {
             socket.send_to(&probe_packet(server, client), &client.into())?;
         }
     }
     Ok(())
 }
 
+pub(crate) fn probe_socket() -> std::io::Result<Socket> {
+    const IPPROTO_RAW: i32 = 255;
+    Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(IPPROTO_RAW)))
+}
+
 /// Returns a SYN-ACK, to which an open connection responds with an ACK (RFC 5961, section 4). Connection tracking ignores it.
-fn probe_packet(from: SocketAddrV4, to: SocketAddrV4) -> Vec<u8> {
+pub(crate) fn probe_packet(from: SocketAddrV4, to: SocketAddrV4) -> Vec<u8> {
     const HEADER_WORDS: u8 = 5;
     const HOP_LIMIT: u8 = 64;
     let addresses = [from.ip().octets(), to.ip().octets()].concat();

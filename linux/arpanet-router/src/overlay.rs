@@ -395,6 +395,17 @@ impl<P: PacketTransport> Overlay for RoutedOverlay<P> {
         .await
     }
 
+    async fn reset_connections(
+        &self,
+        servers: &BTreeSet<AppAddr>,
+        spared: &BTreeSet<AppAddr>,
+    ) -> Result<()> {
+        self.run_operation("reset connections", async |transport| {
+            transport.router().reset_connections(servers, spared).await
+        })
+        .await
+    }
+
     async fn refuse_connections(&self, namespace: &NetNamespace, refuses: bool) -> Result<()> {
         self.run_operation("refuse connections", async |transport| {
             let router = transport.router();

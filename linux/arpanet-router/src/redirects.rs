@@ -21,6 +21,7 @@ const TABLE_NAME: &str = "arpanet2-redirects";
 const CHAIN_NAME: &str = "nat-output-0";
 const DSTNAT: i32 = -110;
 pub(crate) const TCP_SYN: u8 = 2;
+pub(crate) const TCP_RST: u8 = 4;
 pub(crate) const TCP_ACK: u8 = 16;
 const CONCURRENT_UPDATES: usize = 8;
 

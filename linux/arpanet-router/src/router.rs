@@ -11,11 +11,12 @@ use std::time::Duration;
 use arpanet_core::blocking::SerialExecutor;
 use arpanet_core::{AppAddr, Error, ErrorKind, NodeAddr, Result, SystemSubnet};
 use arpanet_netlink::{HostSnapshot, Namespace, Netlink, RecordedChange, Route, UndoLog};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 
 use crate::config::RouterConfig;
 use crate::ingress::IngressState;
 use crate::lost_addresses::LostAddresses;
+use crate::resets::PendingResets;
 use crate::routing_state::RoutingState;
 use crate::uplink::{Uplink, UplinkKind, uplink_mac_address};
 use crate::{claims, container_links, host_policy, host_routing, routing_policy};
@@ -40,6 +41,7 @@ pub struct Router {
     pub(crate) ingress: Mutex<IngressState>,
     pub(crate) state: Mutex<RoutingState>,
     pub(crate) lost: LostAddresses,
+    pub(crate) resets: watch::Sender<PendingResets>,
     /// Orders the changes of nftables, which continue after a cancellation.
     pub(crate) table_updates: SerialExecutor,
 }
@@ -81,6 +83,7 @@ impl Router {
             ingress: Mutex::default(),
             state: Mutex::new(state),
             lost: LostAddresses::default(),
+            resets: watch::Sender::default(),
             table_updates: SerialExecutor::default(),
         };
         router

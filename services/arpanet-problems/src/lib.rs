@@ -6,6 +6,7 @@ mod backups;
 mod containers;
 mod engines;
 mod exits;
+mod leaders;
 mod nodes;
 mod ports;
 mod projects;
@@ -103,6 +104,7 @@ impl ClusterState {
             problems.extend(services::of_duplicates(self));
             problems.extend(services::of_stuck_removals(self));
             problems.extend(services::of_services(self));
+            problems.extend(leaders::of_groups(self));
             problems.extend(exits::of_services(self));
             problems.extend(revisions::of_rollbacks(self));
             problems.extend(ports::of_ingress(self));

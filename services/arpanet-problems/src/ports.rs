@@ -10,7 +10,13 @@ use super::{ClusterState, Problem, ProblemKind, Subject, abbreviate};
 pub(super) fn of_ingress(state: &ClusterState) -> Vec<Problem> {
     let is_served = |port: &IngressStatus| {
         let mut states = port.instances.iter().map(|instance| instance.state);
-        states.any(|state| matches!(state, InstanceState::Passing | InstanceState::Starting))
+        // A group without a leader has its own problem.
+        states.any(|state| {
+            matches!(
+                state,
+                InstanceState::Passing | InstanceState::Starting | InstanceState::Standby
+            )
+        })
     };
     // A published port has the problems of its service.
     let ports = state

@@ -55,7 +55,7 @@ pub(super) fn assign(state: &ClusterState, problems: &mut [Problem]) {
                     .subjects
                     .iter()
                     .filter_map(|subject| match subject.kind.as_str() {
-                        "service" => project_of(&subject.id),
+                        "service" | "group" => project_of(&subject.id),
                         _ => project_of(services.get(subject)?),
                     });
             if let [project] = Vec::from_iter(BTreeSet::from_iter(projects))[..] {

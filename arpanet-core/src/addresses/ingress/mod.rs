@@ -45,6 +45,8 @@ pub enum InstanceState {
     Failing,
     /// The node of the instance is down.
     Unreachable,
+    /// The instance has a leader check, and is not the only leader of its group.
+    Standby,
 }
 
 /// A container behind a public port.

@@ -48,6 +48,9 @@ pub(crate) struct ContainerRecord {
     /// Whether it has the label [`PROXY`](crate::label::PROXY).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_proxy: bool,
+    /// Whether it has the label [`LEADER`](crate::label::LEADER). Its role then replaces its `state`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_leader_check: bool,
 }
 
 impl ContainerRecord {

@@ -66,6 +66,18 @@ impl Cluster {
         items.collect()
     }
 
+    fn update_leader_items(&self, log: &SharedLog) {
+        let items = self.groups().into_iter().map(|group| {
+            let item = StateChange::Leader {
+                group: group.name(),
+                passing: group.passing().cloned().collect(),
+                removed: false,
+            };
+            (group.id, item)
+        });
+        log.send_if_modified(|log| log.replace(Topic::Leaders, items.collect()));
+    }
+
     fn update_shared_items(&self, log: &SharedLog) {
         let removed = false;
         let networks = self.networks().into_iter();
@@ -175,7 +187,7 @@ async fn follow_services(
     }
 }
 
-/// Follows members, networks and records, and starts a task for the containers of each member.
+/// Follows members, leaders, networks and records, and starts a task for the containers of each member.
 async fn follow_view(
     weak: &WeakCluster,
     log: &SharedLog,
@@ -198,6 +210,7 @@ async fn follow_view(
         }
         let members = Change::Snapshot(members);
         apply(log, Topic::Members, &members, |item| Some(item.clone()));
+        cluster.update_leader_items(log);
         let current = cluster.node().view().shared.records().clone();
         if !current.is_clone_of(&shared) {
             cluster.update_shared_items(log);

@@ -6,6 +6,7 @@ use crate::application::Applications;
 use crate::cluster::handle::Cluster;
 use crate::discovery::{Instance, Selector};
 use crate::ingress::IngressStatus;
+use crate::leadership::Group;
 use crate::relocation::FailoverSettings;
 use crate::watch::Change;
 use crate::{Error, ErrorKind, InstanceId, Result};
@@ -121,6 +122,22 @@ impl Cluster {
     #[must_use]
     pub fn published_ports(&self) -> Vec<IngressStatus> {
         self.node().view().ingress.published_ports()
+    }
+
+    /// Returns the groups in which a member with a leader check runs, sorted by id. A role is at most about a second old.
+    #[must_use]
+    pub fn groups(&self) -> Vec<Group> {
+        self.node().view().groups.all()
+    }
+
+    /// Returns the group with this [id](Group::id). An unknown group has no members.
+    #[must_use]
+    pub fn group(&self, id: &str) -> Group {
+        let known = self.node().view().groups.get(id);
+        known.unwrap_or_else(|| Group {
+            id: id.to_owned(),
+            ..Group::default()
+        })
     }
 
     /// Returns the services and the data of all Docker engines. They are empty on a node without the cluster endpoint.

@@ -20,6 +20,7 @@ pub(crate) struct LocalContainers {
     by_address: BTreeMap<AppAddr, BTreeSet<ContainerName>>,
     with_problems: BTreeSet<ContainerName>,
     with_public_ports: BTreeSet<ContainerName>,
+    with_leader_check: BTreeSet<ContainerName>,
     /// Whether the runtime has listed the containers once.
     are_known: bool,
     /// Whether the runtime is currently unavailable.
@@ -74,6 +75,9 @@ impl LocalContainers {
         if has_public_ports(&container.spec) {
             self.with_public_ports.insert(name.clone());
         }
+        if container.spec.led_group().is_some() {
+            self.with_leader_check.insert(name.clone());
+        }
         self.maybe_unassigned.insert(name.clone());
         self.by_name.insert(name, container);
     }
@@ -83,6 +87,7 @@ impl LocalContainers {
         self.are_addresses_recorded = false;
         self.with_problems.remove(name);
         self.with_public_ports.remove(name);
+        self.with_leader_check.remove(name);
         let container = self.by_name.remove(name)?;
         for (addr, _) in effective_addresses(&container.spec) {
             remove_from(&mut self.by_address, &addr, name);
@@ -109,6 +114,10 @@ impl LocalContainers {
 
     pub(crate) fn with_public_ports(&self) -> impl Iterator<Item = &Container> {
         (self.with_public_ports.iter()).filter_map(|name| self.get(name))
+    }
+
+    pub(crate) fn with_leader_check(&self) -> impl Iterator<Item = &Container> {
+        (self.with_leader_check.iter()).filter_map(|name| self.get(name))
     }
 
     /// Iterates over the invalid labels of the containers that can be attached.

@@ -10,6 +10,7 @@ use tokio::sync::{broadcast, watch};
 use super::cluster::WeakCluster;
 use crate::admission::Membership;
 use crate::cluster::event::ClusterEvent;
+use crate::discovery::Instance;
 use crate::{AppNet, Discovery, NodeAddr, Result};
 
 /// The parts of a node that a subsystem can use.
@@ -24,6 +25,7 @@ pub struct SubsystemContext {
     pub cluster: WeakCluster,
     pub(in crate::cluster) events: broadcast::Sender<ClusterEvent>,
     pub(in crate::cluster) foreign_subnets: watch::Receiver<BTreeSet<(NodeAddr, AppNet)>>,
+    pub(in crate::cluster) group_names: watch::Receiver<Vec<Instance>>,
 }
 
 impl SubsystemContext {
@@ -31,6 +33,12 @@ impl SubsystemContext {
     #[must_use]
     pub fn foreign_subnets(&self) -> watch::Receiver<BTreeSet<(NodeAddr, AppNet)>> {
         self.foreign_subnets.clone()
+    }
+
+    /// Watches the instances with the names of [groups](crate::leadership). Discovery lacks them, because each node derives them itself.
+    #[must_use]
+    pub fn group_names(&self) -> watch::Receiver<Vec<Instance>> {
+        self.group_names.clone()
     }
 
     /// Emits a warning about a failure that the subsystem will retry.

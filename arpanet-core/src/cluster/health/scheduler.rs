@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use tokio::time::Instant;
 
 use crate::health::{CheckStatus, ContainerHealth, ProbeRequest, ThresholdCounter};
+use crate::leadership::MemberRole;
 use crate::overlay::NetNamespace;
 use crate::runtime::{Check, Container, ContainerState, EngineHealth};
 use crate::{ContainerName, Result, label};
@@ -20,15 +21,17 @@ pub(crate) struct ProbeId(u64);
 struct ContainerRun {
     id: String,
     namespace: Option<NetNamespace>,
+    /// The health checks, followed by the leader check.
     checks: Vec<Check>,
 }
 
 impl ContainerRun {
     fn from_container(container: &Container) -> Self {
+        let health_checks = container.spec.checks.iter().cloned();
         Self {
             id: container.id.clone(),
             namespace: container.namespace.clone(),
-            checks: container.spec.checks.clone(),
+            checks: health_checks.chain(container.spec.leader_check()).collect(),
         }
     }
 }
@@ -115,6 +118,17 @@ impl CheckScheduler {
     pub(crate) fn running_health(&self, container: &Container) -> Option<ContainerHealth> {
         self.health(container)
             .filter(|_| container.state == ContainerState::Running)
+    }
+
+    /// Returns the latest result of a container's leader check in its current run.
+    pub(crate) fn role(&self, container: &Container) -> MemberRole {
+        let state = find_run(&self.containers, container)
+            .and_then(|(_, monitored)| monitored.checks.get(container.spec.checks.len()));
+        match state.map(|state| state.thresholds.status()) {
+            Some(CheckStatus::Passing) => MemberRole::Leader,
+            Some(CheckStatus::Failing) => MemberRole::Standby,
+            Some(CheckStatus::Starting) | None => MemberRole::Unknown,
+        }
     }
 
     pub(crate) fn is_monitored(&self, name: &ContainerName) -> bool {
@@ -229,7 +243,8 @@ impl CheckScheduler {
         let Some((_, monitored)) = find_run(&self.containers, container) else {
             return ContainerHealth::Starting { why: None };
         };
-        let health = monitored.checks.iter().map(|state| {
+        let states = monitored.checks.iter().take(container.spec.checks.len());
+        let health = states.map(|state| {
             let why = state.thresholds.last_failure().map(str::to_owned);
             match state.thresholds.status() {
                 CheckStatus::Passing => ContainerHealth::Passing,

@@ -90,6 +90,7 @@ impl Ingress {
                     .remove(&container.name)
                     .unwrap_or_default(),
                 is_proxy: (container.spec.labels.get(label::PROXY)).is_some_and(|it| it == "true"),
+                has_leader_check: container.spec.led_group().is_some(),
             };
             records.insert(container.name.clone(), record);
         }

@@ -1,5 +1,6 @@
 //! The tables of public ports, and the plan for this node's overlay.
 
+use std::borrow::Cow;
 use std::mem::take;
 use std::time::Duration;
 
@@ -13,11 +14,12 @@ use super::urls::{StickyUrls, plan_urls};
 use crate::admission::Membership;
 use crate::cluster::claims::ClaimIndex;
 use crate::cluster::containers::{effective_addresses, home_ports, requested_net};
+use crate::cluster::groups::Groups;
 use crate::cluster::membership::Members;
 use crate::discovery::Record;
 use crate::ingress::{
-    IngressPlan, IngressProblem, IngressStatus, InstanceState, LocalRecords, ServiceKey,
-    accepting_addresses,
+    ContainerRecord, IngressPlan, IngressProblem, IngressStatus, InstanceState, LocalRecords,
+    ServiceKey, accepting_addresses,
 };
 use crate::membership::node_labels::NodeLabels;
 use crate::runtime::{Container, ContainerSpec};
@@ -68,7 +70,7 @@ impl Ingress {
         self.mark_changed();
     }
 
-    /// Notes that the plan is outdated, because members, drains or hidden containers have changed.
+    /// Notes that the plan is outdated, because members, drains, leaders or hidden containers have changed.
     pub(crate) const fn mark_changed(&mut self) {
         self.records.has_changed = true;
     }
@@ -103,10 +105,18 @@ impl Ingress {
         node: NodeAddr,
         members: &Members,
         claims: &ClaimIndex,
+        groups: &Groups,
         is_closed: bool,
         can_publish: bool,
     ) -> IngressPlan {
-        let requests = Vec::from_iter(self.requests(node, claims, &self.local));
+        let records = self.requests(node, claims, &self.local);
+        let records =
+            records.map(|(owner, name, record)| (owner, name, with_role(owner, record, groups)));
+        let records = Vec::from_iter(records);
+        let requests = records
+            .iter()
+            .map(|(owner, name, record)| (*owner, *name, &**record));
+        let requests = Vec::from_iter(requests);
         let tables = build_tables(&requests, &self.records);
         let mut plan = IngressPlan::default();
         let is_connected = |node| members.is_connected(node);
@@ -221,6 +231,22 @@ impl Ingress {
         }
         self.quiet_until.is_some_and(|end| now < end)
     }
+}
+
+/// Replaces the state of a group's member by its role. Neither its health nor a drain counts, and no port falls back to a standby.
+fn with_role<'a>(
+    node: NodeAddr,
+    record: &'a ContainerRecord,
+    groups: &Groups,
+) -> Cow<'a, ContainerRecord> {
+    let mut record = Cow::Borrowed(record);
+    if record.has_leader_check {
+        record.to_mut().state = match groups.is_leader(node, record.ip) {
+            true => InstanceState::Passing,
+            false => InstanceState::Standby,
+        };
+    }
+    record
 }
 
 fn describe(problem: &IngressProblem) -> String {

@@ -2,6 +2,7 @@ use serde_json::json;
 
 use super::*;
 use crate::cluster::claims::ClaimIndex;
+use crate::cluster::groups::Groups;
 use crate::cluster::membership::Members;
 use crate::discovery::Record;
 
@@ -23,7 +24,14 @@ fn the_earliest_service_gets_a_port_until_its_container_is_hidden() {
     let mut owner = |claims: &ClaimIndex| {
         assert_eq!(
             ingress
-                .plan(local, &Members::default(), claims, false, true)
+                .plan(
+                    local,
+                    &Members::default(),
+                    claims,
+                    &Groups::default(),
+                    false,
+                    true
+                )
                 .ports
                 .len(),
             1

@@ -218,12 +218,14 @@ async fn run_startup_steps<'a>(
             .start_after_overlay(is_resuming)
             .await
             .step_context("start discovery over the overlay")?;
+        let group_names = node.view().groups.names.subscribe();
         let context = SubsystemContext {
             membership: membership.clone(),
             discovery: Arc::clone(&node.discovery),
             cluster: cluster.downgrade(),
             events: node.events.clone(),
             foreign_subnets: reconciler.foreign_subnets(),
+            group_names,
         };
         for (index, subsystem) in settings.subsystems.iter().enumerate() {
             rollback.push(RollbackStep::StopSubsystem(index));

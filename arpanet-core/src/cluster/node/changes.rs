@@ -62,6 +62,7 @@ impl NodeView {
             .reports
             .update(owner, key, value.unwrap_or_default());
         self.addresses.published.update(owner, key, value);
+        self.groups.update_record(owner, key, record);
         self.ingress.update_record(owner, key, record);
     }
 
@@ -124,6 +125,7 @@ impl NodeView {
         for (_, name) in changed.into_iter().filter(|it| it.0 == self.local_node) {
             self.containers.mark_changed(name);
         }
+        self.groups.mark_changed();
         self.ingress.mark_changed();
         true
     }

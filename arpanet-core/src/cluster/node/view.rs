@@ -6,6 +6,7 @@ use crate::NodeAddr;
 use crate::cluster::addresses::{Addresses, Allocator};
 use crate::cluster::claims::{ClaimIndex, HostClaims, LocalClaims, ReturningClaims};
 use crate::cluster::containers::{Creations, LocalContainers};
+use crate::cluster::groups::Groups;
 use crate::cluster::health::CheckScheduler;
 use crate::cluster::ingress::Ingress;
 use crate::cluster::membership::{Drain, Members, Roles, TokenTable};
@@ -36,6 +37,7 @@ pub(crate) struct NodeView {
     pub(crate) addresses: Addresses,
     pub(crate) checks: CheckScheduler,
     pub(crate) registrations: Registrations,
+    pub(crate) groups: Groups,
     pub(crate) ingress: Ingress,
     /// Whether discovery can still have the instances of containers that have ended in a reboot.
     pub(crate) has_rebooted: bool,
@@ -59,6 +61,7 @@ impl NodeView {
             addresses: Addresses::default(),
             checks: CheckScheduler::default(),
             registrations: Registrations::default(),
+            groups: Groups::default(),
             ingress: Ingress::default(),
             has_rebooted: false,
         }

@@ -8,6 +8,7 @@ use tokio::time::timeout;
 use super::Plumbing;
 use crate::application::Applications;
 use crate::cluster::handle::LazyApplications;
+use crate::discovery::Instance;
 use crate::health::ContainerHealth;
 use crate::runtime::Container;
 use crate::{AppAddr, Claim, ContainerName, NodeAddr, Result, label};
@@ -115,6 +116,12 @@ impl Plumbing<'_> {
         if self.node().view().set_hidden(hidden) {
             self.node().wake_reconciler.notify_one();
         }
+    }
+
+    /// Returns the current value of [`SubsystemContext::group_names`](crate::cluster::SubsystemContext::group_names).
+    #[must_use]
+    pub fn group_names(self) -> Vec<Instance> {
+        self.node().view().groups.names.borrow().clone()
     }
 
     /// Waits until the overlay has the ports that [`ingress`](crate::Cluster::ingress) and [`published_ports`](crate::Cluster::published_ports) have returned.

@@ -58,7 +58,8 @@ pub(crate) struct AppliedContainers {
     pub(super) lost_addresses: BTreeSet<(ContainerName, AppAddr)>,
     /// The container health that was last reported by an event.
     pub(super) reported_health: BTreeMap<ContainerName, ContainerHealth>,
-    pub(super) ingress_records: BTreeMap<String, Option<Bytes>>,
+    member_records: BTreeMap<String, Option<Bytes>>,
+    ingress_records: BTreeMap<String, Option<Bytes>>,
     pub(super) ingress_plan: Option<IngressPlan>,
     /// Whether the last reconciliation has applied everything of ingress.
     pub(super) is_ingress_current: bool,
@@ -131,11 +132,14 @@ impl AppliedContainers {
             .any(|footprint| footprint.instances.contains(id))
     }
 
-    /// Returns the map that tracks a key: that of ingress, or that of the claims.
+    /// Returns the map that tracks a key: that of ingress, of the members of groups, or of the claims.
     pub(super) fn records_like(&mut self, key: &str) -> &mut BTreeMap<String, Option<Bytes>> {
-        match key.starts_with(record::INGRESS_PREFIX) {
-            true => &mut self.ingress_records,
-            false => &mut self.claims,
+        if key.starts_with(record::INGRESS_PREFIX) {
+            &mut self.ingress_records
+        } else if key.starts_with(record::MEMBER_PREFIX) {
+            &mut self.member_records
+        } else {
+            &mut self.claims
         }
     }
 }

@@ -8,17 +8,16 @@ use super::applied::ContainerPass;
 use crate::ContainerName;
 use crate::cluster::event::ClusterEvent;
 use crate::health::ContainerHealth;
-use crate::runtime::ContainerState;
+use crate::runtime::{Container, ContainerState};
 
 impl ContainerPass<'_> {
     /// Selects the containers to check: those that run and have an address.
     pub(super) fn update_monitored_containers(&self, changed: &BTreeSet<ContainerName>) {
         let view = &mut *self.node.view();
-        let has_checks = |name| {
-            view.containers
-                .get(name)
-                .is_some_and(|container| !container.spec.checks.is_empty())
+        let is_checked = |container: &Container| {
+            !container.spec.checks.is_empty() || container.spec.led_group().is_some()
         };
+        let has_checks = |name| view.containers.get(name).is_some_and(is_checked);
         if !changed
             .iter()
             .any(|name| has_checks(name) || view.checks.is_monitored(name))
@@ -27,7 +26,7 @@ impl ContainerPass<'_> {
         }
         let monitored = view.containers.values().filter_map(|container| {
             let running = container.state == ContainerState::Running;
-            let is_monitored = running && !container.spec.checks.is_empty();
+            let is_monitored = running && is_checked(container);
             let ip =
                 is_monitored.then(|| self.applied.lowest_address(self.node.addr, &container.name));
             Some((container, ip.flatten()?))

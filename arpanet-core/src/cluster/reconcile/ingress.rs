@@ -1,7 +1,5 @@
 //! Applies the public ports to the overlay, and publishes those of this node's containers.
 
-use std::collections::BTreeSet;
-
 use super::applied::{AppliedContainers, ContainerPass};
 use super::ingress_monitor::publish_ingress_problems;
 use super::report::ReconcileReport;
@@ -41,6 +39,7 @@ impl ContainerPass<'_> {
         report: &mut ReconcileReport,
         mut writes: Replacement,
     ) {
+        self.update_groups();
         let mut result = None;
         if let Some(plan) = self.changed_plan(report) {
             self.applied.is_ingress_current = false;
@@ -49,7 +48,9 @@ impl ContainerPass<'_> {
                 Ok(()) => self.node.view().ingress.local_records().clone(),
                 Err(_) => self.node.view().ingress.failing_records(),
             };
-            result = Some(planned.and(self.add_ingress_records(&mut writes, &records)));
+            let added =
+                writes.set_records(self.node, self.applied, record::INGRESS_PREFIX, &records);
+            result = Some(planned.and(added));
         }
         let are_added = self.write(writes.additions, report).await;
         let are_removed = self.write(writes.removals, report).await;
@@ -81,6 +82,7 @@ impl ContainerPass<'_> {
                 self.node.addr,
                 &view.members,
                 &view.claims,
+                &view.groups,
                 is_closed,
                 can_publish,
             )
@@ -94,31 +96,6 @@ impl ContainerPass<'_> {
             let result = self.node.overlay.set_ingress(&plan).await;
             result.map_err(|error| error.context("could not set up ingress"))?;
             self.applied.ingress_plan = Some(plan);
-        }
-        Ok(())
-    }
-
-    fn add_ingress_records(
-        &mut self,
-        writes: &mut Replacement,
-        records: &LocalRecords,
-    ) -> Result<()> {
-        let prefix = record::INGRESS_PREFIX;
-        let mut stale = BTreeSet::from_iter(self.applied.ingress_records.keys().cloned());
-        stale.extend(
-            self.node
-                .view()
-                .records
-                .keys_of(self.node.addr, prefix)
-                .cloned(),
-        );
-        for (name, container) in records {
-            let (key, value) = (format!("{prefix}{name}"), record::encode(container)?);
-            stale.remove(&key);
-            writes.additions.set_ingress(self.applied, key, Some(value));
-        }
-        for key in stale {
-            writes.removals.set_ingress(self.applied, key, None);
         }
         Ok(())
     }

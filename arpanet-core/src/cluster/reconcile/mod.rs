@@ -9,6 +9,7 @@ mod check_runner;
 mod containers;
 mod event_loop;
 mod external_containers;
+mod groups;
 mod health;
 mod ingress;
 mod ingress_monitor;

@@ -17,6 +17,7 @@ use super::report::ReconcileReport;
 use super::resolvers::ContainerResolvers;
 use super::shared_records::PublishedRecords;
 use super::writes::Replacement;
+use crate::cluster::groups::FormerLeaders;
 use crate::cluster::node::{NodeContext, NodeView};
 use crate::{AppAddr, AppNet, ContainerName, InstanceId, NodeAddr, Prober, Result};
 
@@ -28,6 +29,7 @@ pub(super) struct AppliedState {
     ranges: AppliedRanges,
     refusals: AppliedRefusals,
     containers: AppliedContainers,
+    former_leaders: FormerLeaders,
     redirects: AppliedRedirects,
     pub(super) shared: PublishedRecords,
 }
@@ -92,6 +94,9 @@ impl Reconciler {
         containers.reconcile_containers(&mut report).await;
         containers
             .reconcile_ingress(&mut report, Replacement::default())
+            .await;
+        containers
+            .reconcile_groups(&mut applied.former_leaders, &mut report)
             .await;
         applied
             .redirects

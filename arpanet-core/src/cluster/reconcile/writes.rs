@@ -1,7 +1,11 @@
 //! Sends writes to discovery together. Each one waits for the most distant member, so a sequence would cost a round trip for each.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use serde::Serialize;
 
 use super::applied::AppliedContainers;
 use super::report::ReconcileReport;
@@ -97,14 +101,9 @@ impl Writes {
         }
     }
 
-    /// Adds the record of a container's public ports, or its removal, unless it is published already.
-    pub(super) fn set_ingress(
-        &mut self,
-        applied: &mut AppliedContainers,
-        key: String,
-        value: Option<Bytes>,
-    ) {
-        let published = applied.ingress_records.entry(key.clone()).or_default();
+    /// Adds a record or its removal, unless it is published already.
+    fn set_record(&mut self, applied: &mut AppliedContainers, key: String, value: Option<Bytes>) {
+        let published = applied.records_like(&key).entry(key.clone()).or_default();
         if value.is_none() || *published != value {
             *published = None;
             let write = match value {
@@ -177,4 +176,27 @@ impl Writes {
 pub(super) struct Replacement {
     pub(super) additions: Writes,
     pub(super) removals: Writes,
+}
+
+impl Replacement {
+    /// Adds the writes that replace all records of this node whose keys start with `prefix`.
+    pub(super) fn set_records(
+        &mut self,
+        node: &NodeContext,
+        applied: &mut AppliedContainers,
+        prefix: &str,
+        records: &BTreeMap<impl Display, impl Serialize>,
+    ) -> Result<()> {
+        let mut stale = BTreeSet::from_iter(applied.records_like(prefix).keys().cloned());
+        stale.extend(node.view().records.keys_of(node.addr, prefix).cloned());
+        for (name, value) in records {
+            let (key, value) = (format!("{prefix}{name}"), record::encode(value)?);
+            stale.remove(&key);
+            self.additions.set_record(applied, key, Some(value));
+        }
+        for key in stale {
+            self.removals.set_record(applied, key, None);
+        }
+        Ok(())
+    }
 }

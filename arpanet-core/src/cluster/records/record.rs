@@ -49,6 +49,9 @@ pub(crate) const INGRESS_PREFIX: &str = "ingress/";
 /// Key of the public ports that a host does not forward.
 pub(crate) const INGRESS_PROBLEMS_KEY: &str = "ingress-problems";
 
+/// Prefix of the records with the result of a container's leader check. Its lowest address follows.
+pub(crate) const MEMBER_PREFIX: &str = "group-member/";
+
 pub(crate) const DRAIN_PREFIX: &str = "drain/";
 
 /// Prefix of the durable records of applications.
@@ -70,7 +73,7 @@ pub(crate) const RANGE_GRANTS_PREFIX: &str = "range-grants/";
 pub(crate) const FIXED_PREFIX: &str = "fixed/";
 
 /// The starts of all keys above. The cluster logic ignores other records, so that those of other programs cost it no memory or time.
-const KNOWN_PREFIXES: [&str; 18] = [
+const KNOWN_PREFIXES: [&str; 19] = [
     ANNOUNCEMENT_KEY,
     NODE_KEY,
     ROLE_KEY,
@@ -83,6 +86,7 @@ const KNOWN_PREFIXES: [&str; 18] = [
     ENGINE_NETWORKS_KEY,
     INGRESS_PREFIX,
     INGRESS_PROBLEMS_KEY,
+    MEMBER_PREFIX,
     DRAIN_PREFIX,
     APP_PREFIX,
     TOKEN_PREFIX,

@@ -14,6 +14,7 @@ use crate::addr::serde_through_string;
 use crate::application::ApplicationService;
 use crate::discovery::{Instance, MemberState};
 use crate::health::ContainerHealth;
+use crate::leadership::GroupMember;
 use crate::membership::node_labels::NodeLabels;
 use crate::roster::Role;
 use crate::runtime::Container;
@@ -159,6 +160,16 @@ pub enum StateChange {
         /// Whether the item is gone.
         removed: bool,
     },
+    /// The leader of a group with the label `arpanet.leader`. The group is removed when none of its members runs.
+    #[non_exhaustive]
+    Leader {
+        /// `PROJECT/NAME` of the group.
+        group: String,
+        /// The members that pass their leader checks. The group's name leads to a member only if it is the only one.
+        passing: Vec<GroupMember>,
+        /// Whether the item is gone.
+        removed: bool,
+    },
 }
 
 impl StateChange {
@@ -175,6 +186,7 @@ impl StateChange {
             Self::Network { .. } => "network",
             Self::Record { .. } => "record",
             Self::Application { .. } => "application",
+            Self::Leader { .. } => "leader",
         }
     }
 
@@ -188,6 +200,7 @@ impl StateChange {
             | Self::Health { removed, .. }
             | Self::Network { removed, .. }
             | Self::Application { removed, .. }
+            | Self::Leader { removed, .. }
             | Self::Record { removed, .. } => *removed = true,
         }
         change

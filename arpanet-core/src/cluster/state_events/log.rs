@@ -24,6 +24,7 @@ pub(crate) enum Topic {
     Health(NodeAddr),
     Services,
     Applications,
+    Leaders,
 }
 
 #[derive(Debug)]

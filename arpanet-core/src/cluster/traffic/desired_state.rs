@@ -89,7 +89,7 @@ impl DesiredContainer {
 }
 
 /// Iterates over the DNS names of a container at one of its addresses.
-fn names_at(container: &Container, ip: Ipv4Addr) -> impl Iterator<Item = ExactName> {
+pub(crate) fn names_at(container: &Container, ip: Ipv4Addr) -> impl Iterator<Item = ExactName> {
     let exact = container.exact_names_by_ip.get(&ip);
     let inexact = container.names_by_ip.get(&ip).filter(|_| exact.is_none());
     let aliases = container.spec.aliases.iter().cloned().map(HostName::from);
@@ -177,7 +177,9 @@ impl Traffic<'_> {
                     let logical_time = self.local_claims.time_of(&container.name, addr)?;
                     let mut claim =
                         Claim::new(addr, local_node, container.name.clone(), logical_time);
-                    if !container.is_withheld() && !is_hidden {
+                    // A former address can be that of a leader, whose writers must not reach a standby.
+                    let is_member = container.spec.led_group().is_some();
+                    if !container.is_withheld() && !is_hidden && !is_member {
                         let former = self.local_claims.restarts.former_addresses(container);
                         let former = former.filter(|it| it.net() == addr.net() && *it != addr);
                         claim.former_addresses = former.map(AppAddr::ip).collect();

@@ -9,7 +9,7 @@ mod redirects;
 mod registrations;
 mod status;
 
-pub(crate) use self::desired_state::{DesiredContainer, container_of, is_instance_of};
+pub(crate) use self::desired_state::{DesiredContainer, container_of, is_instance_of, names_at};
 pub(crate) use self::lost_addresses::LostAddresses;
 pub(crate) use self::redirects::Redirects;
 pub(crate) use self::registrations::Registrations;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::application::UrlProtocol;
 use crate::backup::BackupSpec;
 use crate::network::Destination;
-use crate::runtime::{ContainerSpec, NetRequest, PullRequest, validate_image_name};
+use crate::runtime::{ContainerSpec, NetRequest, Probe, PullRequest, validate_image_name};
 use crate::{Error, ErrorKind, ExactName, Result, label, time_format};
 
 /// A description of a service.
@@ -51,6 +51,11 @@ pub struct ServiceSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[setters(into)]
     pub nodes: Option<String>,
+    /// The check that only the leader of its group passes, such as `http:8008/primary`. The group's name and public ports lead only to that replica.
+    ///
+    /// The container's label `arpanet.group` has the name of the group, which must differ from those of the project's services.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<Probe>,
     /// Files that each container gets before its start.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[setters(skip)]
@@ -212,6 +217,7 @@ impl ServiceSpec {
             replicas: one_replica(),
             failover: None,
             nodes: None,
+            leader: None,
             files: Vec::new(),
             stop_first: false,
             ready_timeout: None,

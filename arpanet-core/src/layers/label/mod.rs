@@ -11,6 +11,7 @@
 //! | `arpanet.check.interval`, `arpanet.check.timeout` | interval and time limit of the check; defaults: 10 s and 3 s | `500ms`, `5s`, `1m30s` |
 //! | `arpanet.check.rise`, `arpanet.check.fall` | consecutive passes or failures that change the status; defaults: 1 and 3 | `2` |
 //! | `arpanet.check.start` | time after the start in which failures are ignored; default: 30 s | `2m` |
+//! | `arpanet.leader` | check that only the [leader](crate::leadership) of the container's `arpanet.group` passes | `http:8008/primary` |
 //! | `arpanet.ingress` | ports that all nodes forward to the container: `[PUBLIC:]PORT[/udp]`, or `ports` for the published ones | `8080:80,53/udp` |
 //! | `arpanet.ingress.prefer` | `local` keeps connections on a node that has a passing instance; default: `any` | `local` |
 //! | `arpanet.plugin` | makes the container a plugin with this node's address in that block | `241` |
@@ -51,6 +52,8 @@ pub const CHECK_RISE: &str = "arpanet.check.rise";
 pub const CHECK_FALL: &str = "arpanet.check.fall";
 /// Time after the start in which failures are ignored.
 pub const CHECK_START: &str = "arpanet.check.start";
+/// The check that only the [leader](crate::leadership) of the container's [`GROUP`] passes, in the syntax of [`CHECK`].
+pub const LEADER: &str = crate::conventions::LEADER_LABEL;
 /// The plugin subnet.
 pub const PLUGIN: &str = "arpanet.plugin";
 /// The public ports of a container. As a label of a node: the addresses at which it accepts them.
@@ -77,7 +80,7 @@ pub const SHAREABLE: &str = "arpanet.shareable";
 /// Whether the container starts on another node when its host is down: `true` or `false`.
 pub const FAILOVER: &str = "arpanet.failover";
 /// The containers of a project with the same value run on different nodes, and are replaced one at a time.
-pub const GROUP: &str = "arpanet.group";
+pub const GROUP: &str = crate::conventions::GROUP_LABEL;
 /// Whether the cluster endpoint restarts the container if it stays unhealthy: `ignore`, `restart` or `restart:DURATION`.
 pub const UNHEALTHY: &str = "arpanet.unhealthy";
 /// Whether the cluster endpoint runs the container once (`replicated`), or once on each node that fits [`NODE`] (`global`).
@@ -141,6 +144,9 @@ const FOR_ENDPOINT: [&str; 22] = [
 ];
 /// The reason for the container's node. The cluster endpoint writes this label, and others whose names start with it.
 pub const PLACEMENT: &str = "arpanet.placement";
+/// A value that differs for each container that the cluster endpoint creates.
+#[doc(hidden)]
+pub const PLACEMENT_ID: &str = "arpanet.placement.id";
 /// The [ports of a container on its home node](crate::port::home::HomePorts).
 pub const PUBLISHED: &str = "arpanet.placement.published";
 /// The [URLs of a container with their port](crate::ingress::UrlBinding). The cluster endpoint derives this label from [`URL`].
@@ -152,7 +158,7 @@ pub const ALL_PUBLISHED_PORTS: &str = "ports";
 /// Environment variable with Weave's network settings. It has no effect on a container with the label [`REVISION`].
 pub const WEAVE_CIDR: &str = "WEAVE_CIDR";
 
-/// The labels that [`parse`] uses, without those of ingress. [`is_parsed`] covers all.
+/// The labels that [`parse`] uses, without those of ingress and [`LEADER`]. [`is_parsed`] covers all.
 pub const ALL: [&str; 12] = [
     NET,
     IP,
@@ -170,7 +176,7 @@ pub const ALL: [&str; 12] = [
 
 /// Iterates over all labels that [`parse`] uses.
 pub(crate) fn parsed_labels() -> impl Iterator<Item = &'static str> {
-    ALL.into_iter().chain([INGRESS, INGRESS_PREFER])
+    ALL.into_iter().chain([INGRESS, INGRESS_PREFER, LEADER])
 }
 
 /// Whether [`parse`] uses a label.

@@ -8,8 +8,8 @@ use super::values::{
 };
 use super::{
     ALL_PUBLISHED_PORTS, CHECK, CHECK_FALL, CHECK_INTERVAL, CHECK_RISE, CHECK_START, CHECK_TIMEOUT,
-    INGRESS, INGRESS_PREFER, IP, NET, PLACEMENT, PLUGIN, PORT, PUBLISHED, SERVICE, TAGS, URL, URLS,
-    WEAVE_CIDR, unknown,
+    GROUP, INGRESS, INGRESS_PREFER, IP, LEADER, NET, PLACEMENT, PLUGIN, PORT, PUBLISHED, SERVICE,
+    TAGS, URL, URLS, WEAVE_CIDR, unknown,
 };
 use crate::addr::PluginBlock;
 use crate::conventions::is_one_off;
@@ -17,7 +17,7 @@ use crate::ingress::UrlBinding;
 use crate::port::home::HomePorts;
 use crate::port::ingress::IngressPort;
 use crate::runtime::{Check, ContainerSpec, NetRequest, Probe, ServiceRequest};
-use crate::{Error, Result, ServiceName, Tag};
+use crate::{Error, ExactName, Result, ServiceName, Tag};
 
 /// Limits the reported problems of a list of ports.
 const MAX_PORT_PROBLEMS: usize = 8;
@@ -32,6 +32,8 @@ pub struct LabelConfig {
     pub service: Option<ServiceRequest>,
     /// The container's health checks.
     pub checks: Vec<Check>,
+    /// The probe that only the leader of the container's group passes.
+    pub leader: Option<Probe>,
     /// The plugin subnet in which the container has this node's address.
     pub plugin: Option<PluginBlock>,
     /// The ports that all nodes forward to the container.
@@ -91,6 +93,7 @@ pub fn parse(labels: &BTreeMap<String, String>, weave_cidr: Option<&str>) -> Lab
     let is_invalid = check.is_none() && labels.contains_key(CHECK);
     // The probe is parsed last.
     let mut invalid_check = parser.problems.last().filter(|_| is_invalid).cloned();
+    let leader = parser.leader(service.as_ref(), url_port);
     let plugin = parser.parse_one(PLUGIN, |text| {
         let block = text.parse().ok().and_then(PluginBlock::new);
         block.ok_or_else(|| invalid("a plugin subnet is a number from 241 to 252"))
@@ -108,6 +111,7 @@ pub fn parse(labels: &BTreeMap<String, String>, weave_cidr: Option<&str>) -> Lab
         nets,
         service,
         checks: check.into_iter().collect(),
+        leader,
         plugin,
         ingress,
         ingress_prefers_local,
@@ -283,7 +287,6 @@ impl<'a> LabelParser<'a> {
     }
 
     fn check(&mut self, service: Option<&ServiceRequest>, url_port: Option<u16>) -> Option<Check> {
-        let has_port = service.is_some_and(|service| service.port != 0);
         let interval = self.parse_one(CHECK_INTERVAL, parse_duration);
         let timeout = self.parse_one(CHECK_TIMEOUT, parse_duration);
         let start_period = self.parse_one(CHECK_START, parse_duration);
@@ -299,7 +302,41 @@ impl<'a> LabelParser<'a> {
                 CHECK_START,
             ],
         );
-        let probe = self.parse_one(CHECK, |text| {
+        let probe = self.probe(CHECK, service, url_port)?;
+        Some(Check {
+            probe,
+            interval,
+            timeout,
+            rise,
+            fall,
+            start_period,
+        })
+    }
+
+    fn leader(&mut self, service: Option<&ServiceRequest>, url_port: Option<u16>) -> Option<Probe> {
+        self.get(LEADER).filter(|text| !text.is_empty())?;
+        let Some(group) = self.get(GROUP).filter(|name| !name.is_empty()) else {
+            self.problems
+                .push(format!("{LEADER} has no effect without {GROUP}"));
+            return None;
+        };
+        if group.contains('.') || group.parse::<ExactName>().is_err() {
+            let error = invalid(format!("with {LEADER}, it must be a host name"))
+                .with_hint("use letters, digits, - and _, with a letter or digit at both ends");
+            self.report(GROUP, group, &error);
+            return None;
+        }
+        self.probe(LEADER, service, url_port)
+    }
+
+    fn probe(
+        &mut self,
+        label: &str,
+        service: Option<&ServiceRequest>,
+        url_port: Option<u16>,
+    ) -> Option<Probe> {
+        let has_port = service.is_some_and(|service| service.port != 0);
+        self.parse_one(label, |text| {
             let mut probe: Probe = text.parse()?;
             if let Probe::Http { port, .. } | Probe::Tcp { port } = &mut probe {
                 *port = port.or(url_port.filter(|_| !has_port));
@@ -311,14 +348,6 @@ impl<'a> LabelParser<'a> {
                 }
                 probe => Ok(probe),
             }
-        })?;
-        Some(Check {
-            probe,
-            interval,
-            timeout,
-            rise,
-            fall,
-            start_period,
         })
     }
 }

@@ -1,10 +1,16 @@
 //! Whether a container gets traffic, at which former addresses, and with which others it shares its public ports.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::time::Duration;
 
-use super::{Container, ContainerSpec};
-use crate::conventions::{parse_addresses, port_owner};
+use super::{Check, Container, ContainerSpec, Probe};
+use crate::conventions::{led_group, parse_addresses, port_owner, service_name};
 use crate::{AppAddr, ContainerName, label};
+
+const LEADER_INTERVAL: Duration = Duration::from_millis(500);
+/// Each run of a command starts several processes.
+const LEADER_COMMAND_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Container {
     /// Returns the value of [`label::READY`] for its current run.
@@ -29,6 +35,23 @@ impl Container {
 }
 
 impl ContainerSpec {
+    /// Returns the id of the group whose leader gets this container's public ports.
+    pub(crate) fn led_group(&self) -> Option<String> {
+        led_group(&self.labels)
+    }
+
+    /// Returns the check of [`label::LEADER`]. Each result applies at once, because a write to a standby can be lost.
+    pub(crate) fn leader_check(&self) -> Option<Check> {
+        self.led_group()?;
+        let probe = label::parse(&self.labels, None).leader?;
+        let interval = match probe {
+            Probe::Command { .. } => LEADER_COMMAND_INTERVAL,
+            _ => LEADER_INTERVAL,
+        };
+        let check = Check::new(probe).with_interval(interval);
+        Some((check.with_fall(NonZeroU32::MIN)).with_start_period(Duration::ZERO))
+    }
+
     /// Returns the name under which a container requests its public ports.
     pub(crate) fn port_owner(&self, container: &ContainerName) -> String {
         let service = self.service.as_ref().map(|service| service.name.as_str());
@@ -37,7 +60,7 @@ impl ContainerSpec {
 
     /// Returns `PROJECT/SERVICE` for a replica that the cluster endpoint has created in a project.
     pub(crate) fn project_service(&self) -> Option<String> {
-        let name = port_owner("", None, &self.labels);
+        let name = service_name("", None, &self.labels);
         (self.labels.contains_key(label::PLACEMENT) && !name.is_empty()).then_some(name)
     }
 

@@ -79,6 +79,7 @@ pub(super) async fn collect(state: &NodeParts, host_problems: &[Error]) -> Resul
     status.nodes = nodes;
     status.closed_ingress_nodes = closed_ingress_nodes;
     status.services = to_listed_services(cluster, catalog.instances);
+    status.groups = cluster.groups();
     status.stale = catalog.is_stale;
     status.hidden = state.operator_state.hidden_subnets();
     status.advice = advice;

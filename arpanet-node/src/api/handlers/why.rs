@@ -72,7 +72,7 @@ async fn diagnose(parts: &NodeParts, query: &WhyQuery, scope: Scope) -> Result<D
     let mut state = ClusterState {
         cluster,
         snapshot: cluster.network_snapshot().await?,
-        instances: cluster.instances().await?,
+        instances: [cluster.instances().await?, cluster.plumbing().group_names()].concat(),
         roster: cluster.discovery().roster().await?,
         families,
         remote_error: None,

@@ -28,6 +28,7 @@ export function containerView(container, problems, log) {
     ["Ingress", shown.ingress.length > 0 && h("a", { href: withQuery("/ingress", { q: container.name }) }, mono(shown.ingress.join(", ")))],
     ["Host ports", row(shown.ports.map(mono))],
     ["Checks", checks(container)],
+    ["Role", container.role && badge(container.role)],
   ]);
   const placement = facts([
     ["Node", row([link(node), badge(node.status)])],

@@ -42,7 +42,7 @@ export function serviceView(service, model, problems) {
     if (cause === "missing") return [name, name, badge(status), null];
     const node = model.nodeAt.get(address);
     const container = node?.containers.find((it) => it.name === name);
-    const state = [badge(status), reason && h("p", { class: "reason" }, `It ${reason}.`)];
+    const state = [row([badge(status), container?.role && badge(container.role)]), reason && h("p", { class: "reason" }, `It ${reason}.`)];
     return [`${address}/${name}`, container ? link(container) : name, state, node ? link(node) : address];
   });
   const progress = application?.deploy?.kind === "deploy" ? `, ${application.deploy.replaced} of ${application.deploy.total} replaced` : "";

@@ -192,3 +192,29 @@ async fn the_first_query_waits_for_the_order_of_the_networks() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn the_name_of_a_group_without_a_leader_reaches_nothing_else() {
+    for has_consul in [false, true] {
+        with_container(has_consul, async |container| {
+            let resolve = async || container.resolve("web.", RecordType::A).await;
+            let (member, dns) = (web(OWN, false), &container.server.dns);
+            let foreign = web(Ipv4Addr::new(10, 3, 0, 5), true);
+            dns.set_group_names(vec![member.clone()]);
+            // A snapshot of discovery keeps the name.
+            container.set_instances(&[web(SHARED, false)]).await;
+            assert_eq!(resolve().await, [OWN]);
+            dns.set_group_names(vec![member.health(Health::Suspended)]);
+            assert!(resolve().await.is_empty());
+
+            dns.set_group_names(Vec::new());
+            assert_eq!(resolve().await, [SHARED]);
+            container.declare(&net_of(OWN).to_string(), &["@web"]);
+            for others in [vec![web(SHARED, false)], vec![foreign], vec![]] {
+                container.set_instances(&others).await;
+                assert!(resolve().await.is_empty(), "{others:?}");
+            }
+        })
+        .await;
+    }
+}

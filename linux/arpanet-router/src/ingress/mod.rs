@@ -46,6 +46,8 @@ use crate::routing_policy::mac_address_for;
 pub(crate) const INGRESS_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 255, 0, 0);
 /// The router's VXLAN link to all other routers. The overlay itself carries only addresses of the cluster.
 pub(crate) const TUNNEL_LINK: &str = "ingress0";
+/// The mark of a packet that the router sends to a client of ingress.
+pub(crate) const TO_HOST_MARK: u32 = marks::Mark::ToHost.number();
 /// Time for which the host keeps its rules without any port. A starting node can lack the records of the others.
 const LINGER_TIME: Duration = Duration::from_secs(30);
 

@@ -25,6 +25,7 @@ use super::keys::{
 use super::marks::{KIND_MASK, Mark, NODE_MASK, ORIGINAL, REPLY, assign_zone, has_direction};
 use super::{INGRESS_ADDRESS, TUNNEL_LINK, inline_form};
 use crate::container_links::link_name;
+use crate::redirects::{TCP_RST, TCP_SYN};
 use crate::router::ROUTER_LINK;
 use crate::routing_policy::lookup;
 use crate::uplink::Uplink;
@@ -55,8 +56,6 @@ const SYSTEM_ADDRESSES: std::ops::RangeInclusive<Ipv4Addr> =
 /// The zone of connections from this host. Those from another node have its address as their zone.
 const HOST_ZONE: [u8; 2] = [255, 255];
 const ICMP: u8 = 1;
-const TCP_SYN: u8 = 2;
-const TCP_RST: u8 = 4;
 const IPS_ASSURED: u32 = 1 << 2;
 const IPS_DYING: u32 = 1 << 9;
 /// Time for which a client that an instance has refused is remembered. It covers the first repetitions of its SYN.

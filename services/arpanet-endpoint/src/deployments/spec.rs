@@ -375,6 +375,8 @@ impl ValidSpec {
             labels::DISK_LIMIT,
             list(spec.disk_bytes.filter(|limit| *limit > 0)),
         );
+        let leader_check = spec.leader.iter().map(|probe| with_port(probe, spec));
+        set(label::LEADER, list(leader_check));
         set(label::NODE, spec.nodes.clone());
         set(label::FAILOVER, list(spec.failover));
         let order = spec.stop_first.then_some(policy::STOP_FIRST);

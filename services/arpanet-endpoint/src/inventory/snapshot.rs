@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arpanet_core::application::{Duplicate, DuplicateKind};
+use arpanet_core::conventions::group_host_name;
+use arpanet_core::deployment::ServiceSpec;
 use arpanet_core::relocation::FailoverSettings;
 use arpanet_core::{AppNet, Cluster, NodeAddr};
 
@@ -133,7 +135,15 @@ impl Snapshot {
         for source in self.members() {
             let containers = source.inventory.containers.values();
             for container in containers.filter(|known| !self.removals.covers(*known)) {
-                for (network, names) in container.names() {
+                let group = container.labels().led_group().map(group_host_name);
+                for (network, mut names) in container.names() {
+                    // The network of a router lacks the group's name.
+                    if !names
+                        .iter()
+                        .any(|name| name.ends_with(ServiceSpec::PROJECT_DOMAIN))
+                    {
+                        names.extend(group.map(|name| format!("@{name}")));
+                    }
                     if source.node == self.local && container.is_running {
                         (local.entry(network.clone()).or_default()).extend(names.clone());
                     }

@@ -209,7 +209,7 @@ impl SimulatedCluster {
         let details: Status = serde_json::from_value(json!({
             "node": {"address": node.local_node(), "name": "local", "role": "server"},
             "ready": true, "version": "", "cluster": "", "stack": {"overlay": "", "discovery": "", "runtime": ""},
-            "nodes": nodes, "services": [],
+            "nodes": nodes, "services": [], "groups": node.groups(),
         }))
         .unwrap();
         let mut state = ClusterState::from(details);

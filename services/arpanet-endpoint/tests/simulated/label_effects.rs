@@ -24,6 +24,7 @@ async fn up_and_run_refuse_a_label_without_effect() {
         (label::BACKUP_KEEP, "last=9", "without arpanet.backup"),
         (label::CHECK_INTERVAL, "1s", "without arpanet.check"),
         (label::CHECK, "htp:/", "is invalid"),
+        (label::LEADER, "http:8008/primary", "without arpanet.group"),
         (label::PORT, "http", "is invalid"),
         (label::TAGS, "blue", "without arpanet.service"),
         (label::INGRESS_PREFER, "local", "without arpanet.ingress"),

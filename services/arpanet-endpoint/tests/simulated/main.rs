@@ -38,6 +38,7 @@ mod interruptions;
 mod label_changes;
 mod label_effects;
 mod last_copies;
+mod leaders;
 mod lists;
 mod lost_data;
 mod lost_replicas;

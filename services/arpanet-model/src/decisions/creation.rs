@@ -15,7 +15,8 @@ use super::rewrite::Rewrite;
 use super::survey::Survey;
 use super::ties::Ties;
 use super::{
-    backups, duplicates, label_effects, local_projects, ownership, shared_names, urls, workloads,
+    backups, duplicates, group_names, label_effects, local_projects, ownership, shared_names, urls,
+    workloads,
 };
 use crate::docker::{ContainerKey, ContainerNameBuf, Settings, Volume, is_anonymous, labels};
 use crate::error::Result;
@@ -147,6 +148,7 @@ pub fn plan(
         ..Stamp::default()
     });
     label_effects::check_container(survey, &settings)?;
+    group_names::check(survey, settings.labels(), &placed_containers)?;
     let mut placed = PlacedContainer::new(node, key, request.shown_name(), settings.labels());
     let volumes = &ties.volumes;
     let names = volumes.iter().map(|volume| volume.name.clone());

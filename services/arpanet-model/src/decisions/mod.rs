@@ -25,6 +25,7 @@ pub mod creation;
 pub mod disk_limit;
 pub mod duplicates;
 pub mod fit;
+mod group_names;
 pub mod label_effects;
 mod local_projects;
 pub mod moves;

@@ -25,6 +25,10 @@ pub struct PlacedContainer {
     pub node: NodeAddr,
     pub group: String,
     pub project: String,
+    /// The name of its service within the project.
+    pub(super) service: String,
+    /// See [`Labels::led_group`].
+    pub led_group: Option<String>,
     /// See [`ContainerRequest::config_hash`].
     pub(super) config_hash: String,
     /// Whether it runs, or waits for its first start.
@@ -60,6 +64,8 @@ impl PlacedContainer {
             node,
             group: labels.get(labels::GROUP).to_owned(),
             project: labels.get(labels::PROJECT).to_owned(),
+            service: labels.get(labels::SERVICE).to_owned(),
+            led_group: labels.led_group().map(str::to_owned),
             config_hash: labels.get(labels::CONFIG_HASH).to_owned(),
             is_active: true,
             is_replaced: false,

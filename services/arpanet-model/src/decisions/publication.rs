@@ -152,7 +152,11 @@ impl<'a> Publication<'a> {
         let exclusive = (sharing.clone()).find(|other| !other.shares_ports && stays(other));
         let info = self.survey.nodes.info(node);
         let has_proxy = !info.is_some_and(|info| info.lacks_userland_proxy);
-        let is_shared = starts_first || self.replaced.is_some() || sharing.next().is_some();
+        // An engine would also send the clients to a standby.
+        let has_leader_check =
+            request.labels().is_set(label::LEADER) && !request.labels().is_command();
+        let is_shared =
+            starts_first || has_leader_check || self.replaced.is_some() || sharing.next().is_some();
         let is_bound =
             self.engine_feature.is_some() || (node == self.home && has_proxy && !is_shared);
         let mut published = HomePorts::new(self.home, Vec::new(), BTreeSet::new());

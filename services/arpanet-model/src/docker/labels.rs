@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{ContainerKey, ContainerKeyBuf, Json};
 
 /// A value that differs for each creation; see [`new_id`].
-pub const ID: &str = "arpanet.placement.id";
+pub const ID: &str = label::PLACEMENT_ID;
 /// The name of the container's replica, if that has the form of a [temporary name](crate::model::temporary_name).
 pub const REPLICA: &str = "arpanet.placement.replica";
 /// The name of the container's node.
@@ -20,7 +20,7 @@ pub const NODE: &str = "arpanet.placement.node";
 /// Containers with the same value are spread over the nodes.
 pub const GROUP: &str = "arpanet.placement.group";
 /// Separates the project from the value of [`label::GROUP`] in that of [`GROUP`].
-pub const GROUP_MARK: &str = "/@";
+pub const GROUP_MARK: &str = conventions::GROUP_MARK;
 /// The fixed ports that the engine binds. Engines list only those of running containers.
 pub const PORTS: &str = "arpanet.placement.ports";
 /// The address of the home node of the container's project.
@@ -95,7 +95,7 @@ const MAX_SERVICE_BYTES: usize = 253;
 pub const READ: &[&str] = &[
     ID, PROJECT, SERVICE, NUMBER, CONFIG_HASH, ONE_OFF, label::REVISION, REPLICA, ORIGINAL, CALLER, GENERATION, NODE, GROUP, HOME, MEMORY,
     PORTS, label::PUBLISHED, label::PORTS_OF, REPLACES, FORMER_IDS, label::MODE, label::FAILOVER, label::UNHEALTHY, label::DISPOSABLE, label::SOCKET, label::UPDATE,
-    label::SHAREABLE, label::UPDATE_MONITOR, label::PROXY, label::BACKUP, DISK_LIMIT,
+    label::SHAREABLE, label::UPDATE_MONITOR, label::PROXY, label::BACKUP, DISK_LIMIT, label::LEADER,
     label::UPDATE_TIMEOUT, label::HOME, label::NODE, IMAGE, HOOK, DEPENDS_ON, label::INGRESS, label::SERVICE, label::GROUP, label::NET,
     label::IP, label::PORT, label::PLUGIN, TIMEOUT, WORKING_DIR, CONFIG_FILES,
     label::PLACEMENT, label::FORMER_ADDRESSES, FILES, REQUEST, SIDECARS, CRASH, SPEC, label::URL, label::URLS, label::CADDY, label::PROTOCOL, label::STICKY,
@@ -287,6 +287,12 @@ impl<'a> Labels<'a> {
     /// Returns the value of [`GROUP`] if the container was created with the label [`label::GROUP`]. An image cannot set that.
     pub fn membership(self) -> Option<&'a str> {
         Some(self.get(GROUP)).filter(|group| is_named_group(group))
+    }
+
+    /// Returns the [id](arpanet_core::leadership::Group::id) of its group if it has a leader check. Single commands and hooks are no members.
+    pub fn led_group(self) -> Option<&'a str> {
+        self.membership()
+            .filter(|_| self.is_set(label::LEADER) && !self.is_command())
     }
 
     /// Whether the service API has created a container. One that inherits the label from an image has another hash.

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::prober::ContainerFault;
 use super::router::SimulatedRouter;
 use super::underlay_state::HostIndex;
+use arpanet_core::overlay::NetNamespace;
 use arpanet_core::runtime::{
     Container, ContainerSpec, ContainerState, EngineHealth, Environment, Output, OutputStream,
     ResolverConfig, RestartPolicy,
@@ -80,6 +81,8 @@ pub(super) struct SimulatedContainer {
     pub(super) output: Vec<(SystemTime, Output)>,
     /// Makes health checks fail.
     pub(super) fault: Option<ContainerFault>,
+    /// The run in which it passes the leader check.
+    pub(super) leading_in: Option<NetNamespace>,
 }
 
 pub(super) fn not_running(name: &ContainerName) -> Error {
@@ -254,6 +257,7 @@ impl ContainerEngine {
             program: SimulatedProgram::Forever,
             output: Vec::new(),
             fault: None,
+            leading_in: None,
         };
         self.containers.insert(name.clone(), simulated);
         self.publish(name);

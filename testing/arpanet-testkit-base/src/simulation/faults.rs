@@ -172,6 +172,18 @@ impl World {
         })
     }
 
+    /// Sets whether a container passes HTTP checks of the path `/primary`, like the leader of a group. After each start, it fails them.
+    ///
+    /// # Errors
+    /// [`NotFound`](arpanet_core::ErrorKind::NotFound) for an unknown container.
+    pub fn set_leading(&self, host: impl HostRef, name: &ContainerName, leads: bool) -> Result<()> {
+        self.change_host(host, |host| {
+            let member = host.engine.get(name)?;
+            member.leading_in = member.container.namespace.clone().filter(|_| leads);
+            Ok(())
+        })
+    }
+
     /// Ends a container with an exit code. Its restart policy applies.
     ///
     /// # Errors

@@ -46,6 +46,7 @@ pub(super) struct OverlayProcess {
     ingress: IngressPlan,
     redirects: BTreeMap<Ipv4Addr, AppAddr>,
     lost_addresses: BTreeMap<AppAddr, AddressLoss>,
+    reset_servers: Vec<AppAddr>,
     refusing: HashSet<NetNamespace>,
     pub(super) peers: BTreeMap<NodeAddr, ConfiguredPeer>,
     pub(super) enabled_subnets: BTreeSet<SystemSubnet>,
@@ -145,6 +146,14 @@ impl MemoryOverlay {
         losses.unwrap_or_default()
     }
 
+    /// Returns the servers of all calls of [`Overlay::reset_connections`] since the launch.
+    #[must_use]
+    pub fn reset_servers(&self) -> Vec<AppAddr> {
+        let servers =
+            (self.handle).with_state(|state, host| Ok(process(state, host)?.reset_servers.clone()));
+        servers.unwrap_or_default()
+    }
+
     /// Whether the container with this namespace [refuses connections](Overlay::refuse_connections). False unless the overlay is launched.
     #[must_use]
     pub fn refuses_connections(&self, namespace: &NetNamespace) -> bool {
@@ -227,6 +236,7 @@ impl Overlay for MemoryOverlay {
                 ingress: IngressPlan::default(),
                 redirects: BTreeMap::new(),
                 lost_addresses: BTreeMap::new(),
+                reset_servers: Vec::new(),
                 refusing: HashSet::new(),
                 peers: BTreeMap::new(),
                 enabled_subnets: BTreeSet::new(),
@@ -353,6 +363,17 @@ impl Overlay for MemoryOverlay {
     async fn set_lost_addresses(&self, losses: &BTreeMap<AppAddr, AddressLoss>) -> Result<()> {
         self.update("reset lost connections", |process| {
             std::mem::replace(&mut process.lost_addresses, losses.clone()) != *losses
+        })
+    }
+
+    async fn reset_connections(
+        &self,
+        servers: &BTreeSet<AppAddr>,
+        _: &BTreeSet<AppAddr>,
+    ) -> Result<()> {
+        self.update("reset connections", |process| {
+            process.reset_servers.extend(servers);
+            true
         })
     }
 

@@ -32,8 +32,8 @@ impl MemoryProber {
         Self { handle }
     }
 
-    /// Returns the fault of the container with this address.
-    fn fault(&self, ip: Ipv4Addr) -> Result<Option<ContainerFault>> {
+    /// Returns the fault of the container with this address. With `needs_leader`, a container that does not lead fails.
+    fn fault(&self, ip: Ipv4Addr, needs_leader: bool) -> Result<Option<ContainerFault>> {
         self.handle.with_state(|state, index| {
             let node = state.overlay(index).map(|overlay| overlay.node);
             let host = &mut state.hosts[index];
@@ -43,7 +43,9 @@ impl MemoryProber {
             let simulated = name.and_then(|name| host.engine.containers.get(&name));
             match simulated {
                 Some(one) if one.container.state == ContainerState::Running => {
-                    Ok(one.fault.clone())
+                    let is_refused = needs_leader && one.leading_in != one.container.namespace;
+                    let refusal = is_refused.then(|| ContainerFault::Fails("standby".to_owned()));
+                    Ok(one.fault.clone().or(refusal))
                 }
                 _ => {
                     let message = format!("{ip} is unreachable");
@@ -61,7 +63,7 @@ impl Prober for MemoryProber {
     }
 
     async fn connect(&self, to: SocketAddrV4) -> Result<()> {
-        match self.fault(*to.ip())? {
+        match self.fault(*to.ip(), false)? {
             None => Ok(()),
             Some(ContainerFault::Fails(_)) => {
                 let message = format!("{to} refuses the connection");
@@ -71,8 +73,8 @@ impl Prober for MemoryProber {
         }
     }
 
-    async fn get(&self, to: SocketAddrV4, _: &str) -> Result<HttpResponse> {
-        match self.fault(*to.ip())? {
+    async fn get(&self, to: SocketAddrV4, path: &str) -> Result<HttpResponse> {
+        match self.fault(*to.ip(), path == "/primary")? {
             None => Ok(HttpResponse::new(200, "")),
             Some(ContainerFault::Fails(why)) => Ok(HttpResponse::new(503, why)),
             Some(ContainerFault::Hangs) => std::future::pending().await,

@@ -346,10 +346,29 @@ impl EngineCluster {
             .any(|ip| filter.allows(SocketAddrV4::new(ip, port.parse().unwrap())))
     }
 
+    /// Calls [`World::set_leading`] for the running container with this name.
+    #[track_caller]
+    pub fn set_leading(&self, name: &str, leads: bool) {
+        let has_container = |host: &&Host| {
+            let mut all = host.containers().into_iter();
+            host.node.is_some() && all.any(|own| own.name == name && own.is_running())
+        };
+        let host = self
+            .hosts
+            .iter()
+            .find(has_container)
+            .expect("the container runs");
+        (self
+            .world
+            .set_leading(host.address, &name.parse().unwrap(), leads))
+        .unwrap();
+    }
+
     /// Returns the host of each container that the DNS server of a host returns for a name.
     pub async fn resolve(&self, host: usize, name: &str) -> Vec<usize> {
         let hidden = self.endpoint(host).removed_containers().borrow().clone();
         let mut instances = self.node(host).instances().await.unwrap();
+        instances.extend(self.node(host).plumbing().group_names());
         instances.retain(|instance| {
             let is_hidden = |(node, container): &(NodeAddr, String)| {
                 instance

@@ -190,9 +190,23 @@ fn trace_instances(entry: NodeAddr, status: &IngressStatus) -> TraceStep {
     };
     let is_usable = |it: &&IngressInstance| {
         matches!(it.state, InstanceState::Passing | InstanceState::Starting)
-            || (status.home.is_some() && it.state != InstanceState::Unreachable)
+            || (status.home.is_some()
+                && matches!(it.state, InstanceState::Drained | InstanceState::Failing))
     };
     match &all.iter().copied().filter(is_usable).min_set_by_key(rank)[..] {
+        [] if all
+            .iter()
+            .any(|instance| instance.state == InstanceState::Standby) =>
+        {
+            TraceStep::stops(
+                TraceStage::Health,
+                format!(
+                    "clients are refused, because no instance is the only leader of its group: {}",
+                    describe(&all)
+                ),
+                "arpanet2 status lists the role of each member",
+            )
+        }
         [] => TraceStep::stops(
             TraceStage::Health,
             format!(

@@ -2,7 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use arpanet_core::conventions::group_host_name;
 use arpanet_core::discovery::{Health, Instance, MemberState, NameForm};
+use arpanet_core::leadership::{GroupMember, Leadership};
 use arpanet_core::why::{self, StepOutcome, TraceStage, TraceStep};
 use arpanet_core::{AppNet, NodeAddr};
 use itertools::Itertools;
@@ -122,6 +124,14 @@ impl<'a> TargetName<'a> {
             Some(lookup) => lookup,
             None => self.predict(sender, dns).await,
         };
+        if let Lookup::Dns(ips) = &lookup
+            && let Some(step) = self.explain_leader(sender, ips)
+        {
+            return (
+                Vec::from_iter(self.explain_order().into_iter().chain([step])),
+                ips.clone(),
+            );
+        }
         match lookup {
             Lookup::HostsFile(ips) => {
                 let finding = format!("/etc/hosts of the sender has {}", ips.iter().join(", "));
@@ -134,6 +144,46 @@ impl<'a> TargetName<'a> {
             Lookup::Dns(_) => (self.explain_failure(sender, None), Vec::new()),
             Lookup::Failed(cause) => (self.explain_failure(sender, Some(cause)), Vec::new()),
         }
+    }
+
+    /// Explains the addresses of a name that belongs to a group in the sender's network, unless something else has decided them.
+    fn explain_leader(&self, sender: &Sender, ips: &[Ipv4Addr]) -> Option<TraceStep> {
+        let net = self.network.or_else(|| self.networks_of(sender).next())?;
+        let ip_of = |member: &GroupMember| {
+            let mut addresses = member.addresses.iter();
+            addresses
+                .find(|addr| addr.net() == Some(net))
+                .map(|addr| addr.ip())
+        };
+        let group = self.state.cluster.groups().into_iter().find(|group| {
+            let host_name = group_host_name(&group.id);
+            let name = self.short.split('.').next().unwrap_or_default();
+            host_name.eq_ignore_ascii_case(name)
+                && (group.members.iter().filter_map(ip_of))
+                    .any(|ip| self.instances.iter().any(|one| one.ip == ip))
+        })?;
+        let (name, describe) = (group.name(), |member: &GroupMember| {
+            format!("{} on node {}", member.container, member.node)
+        });
+        let finding = match (group.leadership(), ips) {
+            (Leadership::One(leader), [ip]) if ip_of(leader) == Some(*ip) => {
+                let leader = describe(leader);
+                let finding = format!("DNS returns {ip}, because {leader} leads the group {name}");
+                return Some(TraceStep::passes(TraceStage::Name, finding));
+            }
+            (Leadership::None, []) => {
+                format!("no member of the group {name} passes its leader check")
+            }
+            (Leadership::Several(all), []) => {
+                let all = all.into_iter().map(describe).join(" and ");
+                format!(
+                    "{all} pass the leader check of the group {name}, so DNS returns none of them"
+                )
+            }
+            _ => return None,
+        };
+        let hint = "arpanet2 status lists the role of each member, and arpanet2 logs CONTAINER shows its election";
+        Some(TraceStep::stops(TraceStage::Health, finding, hint))
     }
 
     /// Resolves the name for a host, or for a container whose resolver is out of reach.

@@ -4,6 +4,7 @@ mod conflicts;
 mod failures;
 mod forwarding;
 mod idle_flows;
+mod leaders;
 mod overlays;
 pub(crate) mod server;
 

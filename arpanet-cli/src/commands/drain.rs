@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use arpanet_client::{DRAINED_REASON, NodeClient};
-use arpanet_core::application::Applications;
+use arpanet_core::application::{ApplicationService, Applications};
 use arpanet_core::discovery::Health;
 use arpanet_core::relocation::{MoveEvent, MoveGoal, MoveRequest, MoveState};
 use arpanet_core::roster::NodeRef;
@@ -32,7 +32,7 @@ pub(crate) struct DrainArgs {
     /// Also move the containers with volumes, which are stopped during the copy, and the backups that the node stores
     #[arg(long, requires = "moves")]
     volumes: bool,
-    /// Accept that these containers, services or volumes stay on the node if they cannot move. Any other one makes the command fail
+    /// Accept that these containers, services, groups or volumes stay on the node if they cannot move. Any other one makes the command fail
     #[arg(long, value_name = "NAME", value_delimiter = ',', requires = "moves")]
     may_stay: Vec<String>,
     /// Retire it as a home node: its published ports open on this node from now on
@@ -61,7 +61,7 @@ pub(crate) async fn run(context: &CommandContext, args: DrainArgs) -> Result<()>
         let found = find_names(name, &applications, &results);
         if found.is_empty() {
             print_message(printable(&format!(
-                "warning: --may-stay {name} has no effect, because no service, container or volume has that name"
+                "warning: --may-stay {name} has no effect, because no service, group, container or volume has that name"
             )));
         }
         may_stay.extend(found);
@@ -92,7 +92,15 @@ fn find_names(name: &str, applications: &Applications, results: &[MoveEvent]) ->
     if known.any(|own| own == name) {
         return vec![name.to_owned()];
     }
-    let services = applications.services.iter().filter(|it| is_named(it, name));
+    let has_group = |service: &ApplicationService| {
+        let project = service.project.as_deref().unwrap_or_default();
+        service.group.iter().any(|group| {
+            name.eq_ignore_ascii_case(group)
+                || name.eq_ignore_ascii_case(&format!("{project}/{group}"))
+        })
+    };
+    let all = applications.services.iter();
+    let services = all.filter(|service| is_named(service, name) || has_group(service));
     let replicas = services.flat_map(|it| &it.containers);
     replicas.map(|it| it.name.clone()).collect()
 }
@@ -251,10 +259,10 @@ fn only_the_named_containers_may_stay() {
 }
 
 #[test]
-fn a_service_stands_for_its_containers_and_an_unknown_name_for_nothing() {
+fn a_service_or_a_group_stands_for_its_containers_and_an_unknown_name_for_nothing() {
     let containers = ["shop-db-1", "shop-db-2"]
         .map(|name| json!({"node": "0.1", "name": name, "state": "running"}));
-    let service = json!({"name": "shop/db", "project": "shop", "running": 2, "expected": 2, "containers": containers});
+    let service = json!({"name": "shop/db", "project": "shop", "group": "store", "running": 2, "expected": 2, "containers": containers});
     let mut applications = Applications::default();
     applications.services = vec![serde_json::from_value(service).unwrap()];
     let results = [MoveEvent::new(
@@ -268,5 +276,9 @@ fn a_service_stands_for_its_containers_and_an_unknown_name_for_nothing() {
     assert_eq!(
         ["shop/db", "shop-db-2", "plain", "shop/bd"].map(find),
         ["shop-db-1 shop-db-2", "shop-db-2", "plain", ""]
+    );
+    assert_eq!(
+        ["store", "shop/store", "blog/store"].map(find),
+        ["shop-db-1 shop-db-2", "shop-db-1 shop-db-2", ""]
     );
 }

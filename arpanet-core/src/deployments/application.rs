@@ -261,6 +261,12 @@ pub struct ApplicationService {
     /// Why a running replica no longer gets the changes of its configuration files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_failure: Option<String>,
+    /// The value of its label `arpanet.group`, in lower case.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
+    /// Whether it has the label `arpanet.group.replace=true`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub group_replace: bool,
 }
 
 /// The replacement of a service's containers by successors.
@@ -350,6 +356,8 @@ impl ApplicationService {
             overruled: None,
             file_sources: BTreeSet::new(),
             copy_failure: None,
+            group: None,
+            group_replace: false,
         }
     }
 

@@ -40,7 +40,7 @@ use crate::services::relocation::transfer::{
 };
 use crate::services::replacement::launch::Launch;
 use crate::services::replacement::members::{self, Rename};
-use crate::services::replacement::readiness::{self, IsMarkedReady, Verify};
+use crate::services::replacement::readiness::{self, GetCheckResult, IsMarkedReady, Verify};
 use crate::services::replacement::retirement::{self, ConfirmHandover, Retire};
 use crate::services::replacement::sidecars::{self, ListSidecars, RenewSidecar};
 use crate::services::replacement::sockets::{self, ListListeners};
@@ -174,6 +174,7 @@ pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Respo
         Rename(Rename { renamings }) => site.complete(async move { members::apply_renamings(&own_inventories.site.local, renamings).await }).await,
         Verify(verify) => readiness::verify_here(site, verify).await?,
         IsMarkedReady(IsMarkedReady { container }) => site.cluster.plumbing().is_marked_ready(&container),
+        GetCheckResult(GetCheckResult { container }) => readiness::check_result(site, &container).await?,
         ConfirmHandover(ConfirmHandover { node, name }) => retirement::confirm_handover(site, node, &name).await?,
         Withdraw(request) => withdrawal::on_request(inventories, request).await?,
         Retire(Retire { container }) => retirement::retire(inventories, &container).await?,

@@ -197,6 +197,20 @@ pub(super) fn is_down(service: &ApplicationService) -> bool {
     service.project.is_some() && service.running == 0 && states.any(ServingState::is_failure)
 }
 
+/// Returns the group of a service, if one of its members runs.
+fn running_group<'a>(state: &ClusterState, service: &'a ApplicationService) -> Option<&'a str> {
+    let runs_member = |other: &ApplicationService| {
+        other.running > 0 && (&other.project, &other.group) == (&service.project, &service.group)
+    };
+    let group = service.group.as_deref()?;
+    state
+        .applications
+        .services
+        .iter()
+        .any(runs_member)
+        .then_some(group)
+}
+
 fn of_application(
     state: &ClusterState,
     service: &ApplicationService,
@@ -279,7 +293,23 @@ fn of_application(
         .services
         .iter()
         .find(|own| own.name == service.name);
-    if let Some(hint) = super::backups::restore_hint(state, name) {
+    // The other members of a group have its data, so a restore is only the last resort.
+    let is_given_up = vanished
+        .iter()
+        .any(|container| container.cause == Some(Cause::GivenUp));
+    let group = running_group(state, service).filter(|_| is_given_up);
+    if let Some(group) = group {
+        let creation = if service.group_replace {
+            "the cluster creates it there as soon as the other members are ready, and have their leader or a majority".to_owned()
+        } else {
+            format!(
+                "to create it there without its data, run `arpanet2 backups decline {name}` and `{deploy}`"
+            )
+        };
+        hints.push(format!(
+            "it needs a host without a member of the group {group}, which `arpanet2 add-host` adds; {creation}"
+        ));
+    } else if let Some(hint) = super::backups::restore_hint(state, name) {
         hints.push(hint);
     } else if backups.is_some_and(|own| !own.backups.is_empty() && !vanished.is_empty()) {
         hints.push(format!("`{deploy}` creates it again; if its data is not restored yet, then run `arpanet2 backups restore {name}`"));
@@ -312,6 +342,7 @@ fn of_application(
     let containers = existing.map(|container| Subject::container(container.node, &container.name));
     let mut detail = format!("{}.", abbreviate(causes, "; "));
     if is_down(service)
+        && group.is_none()
         && let Some(wait) = super::backups::describe_wait(state, name)
     {
         detail = format!("{detail} {wait}.");

@@ -63,6 +63,11 @@ pub struct ServiceSpec {
     /// Whether an update stops all replicas before it starts the new ones. Replicas with data always stop first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stop_first: bool,
+    /// Whether a replica that is lost with its host is created again without its data, while the other members of its group work.
+    ///
+    /// The service needs a group, and a check or a leader check.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub group_replace: bool,
     /// The time in which a new replica must become ready, at most an hour. The default is 2 minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(deserialize_with = "time_format::duration")]
@@ -220,6 +225,7 @@ impl ServiceSpec {
             leader: None,
             files: Vec::new(),
             stop_first: false,
+            group_replace: false,
             ready_timeout: None,
             untrusted: false,
             egress: Vec::new(),

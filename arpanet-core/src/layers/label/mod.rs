@@ -81,6 +81,8 @@ pub const SHAREABLE: &str = "arpanet.shareable";
 pub const FAILOVER: &str = "arpanet.failover";
 /// The containers of a project with the same value run on different nodes, and are replaced one at a time.
 pub const GROUP: &str = crate::conventions::GROUP_LABEL;
+/// Whether a missing member of a [`GROUP`] is created again without its data, while the other members work: `true` or `false`.
+pub const GROUP_REPLACE: &str = "arpanet.group.replace";
 /// Whether the cluster endpoint restarts the container if it stays unhealthy: `ignore`, `restart` or `restart:DURATION`.
 pub const UNHEALTHY: &str = "arpanet.unhealthy";
 /// Whether the cluster endpoint runs the container once (`replicated`), or once on each node that fits [`NODE`] (`global`).
@@ -118,7 +120,7 @@ pub const KEEPER: &str = "arpanet2.keeper";
 /// The start of the name of each [keeper](KEEPER). An image can give a container the label, but not the name.
 pub const KEEPER_PREFIX: &str = "arpanet2-keeper-";
 /// The labels by which users configure the cluster endpoint.
-const FOR_ENDPOINT: [&str; 22] = [
+const FOR_ENDPOINT: [&str; 23] = [
     BACKUP,
     BACKUP_PAUSE,
     BACKUP_KEEP,
@@ -131,6 +133,7 @@ const FOR_ENDPOINT: [&str; 22] = [
     CADDY,
     MODE,
     GROUP,
+    GROUP_REPLACE,
     UNHEALTHY,
     NODE,
     HOME,

@@ -11,7 +11,7 @@ use super::source::{Part, Source};
 use crate::deployments::rollback::{self, Target};
 use crate::docker::PENDING_SUFFIX;
 use crate::model::backup::DataHolder;
-use crate::model::{AnyContainer, DataKind, LostData, ServiceId};
+use crate::model::{AnyContainer, DataKind, LostData, ServiceId, policy};
 use crate::volumes::location;
 
 /// What the cluster should run of a service.
@@ -50,7 +50,14 @@ impl DataAccess {
     #[must_use]
     pub fn services_lost_with(&self, node: NodeAddr) -> Vec<String> {
         let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
-        let mut all = inventories.all_desired();
+        let (mut all, vanished) = (inventories.all_desired(), inventories.vanished());
+        // The cluster creates these members again by itself, and their groups have their data.
+        let gone = vanished.iter().map(|lost| &lost.container);
+        for known in gone.chain(nodes.containers_on(node)) {
+            if policy::replaces_members(known.labels()) == Ok(true) {
+                all.remove(&known.unit().to_string());
+            }
+        }
         all.retain(|_, desired| {
             let mut replicas = inventories.replicas_of(&nodes, &desired.service());
             if nodes.has(node) {

@@ -96,7 +96,7 @@ impl Rollout {
             (desired.current()).is_some_and(|own| own.template == self.revision.template);
         match self.scope {
             Scope::Deploy { .. } => is_current && desired.overruled().is_none(),
-            Scope::Scale(_) | Scope::Repair => true,
+            Scope::Scale(_) | Scope::Repair | Scope::Member(_) => true,
         }
     }
 
@@ -187,7 +187,7 @@ impl Rollout {
     pub(super) async fn commit(&self, replicas: &[&Member], keeps_revision: bool) -> Result<()> {
         let (services, desired) = (&*self.services, self.desired());
         let numbers = &BTreeSet::from_iter(replicas.iter().map(|member| member.number));
-        if matches!(self.scope, Scope::Repair) || (numbers.is_empty() && !desired.exists()) {
+        if self.scope.replicas().is_none() || (numbers.is_empty() && !desired.exists()) {
             return Ok(());
         } else if numbers.is_empty() {
             return self.store(Intent::Remove).await;

@@ -14,9 +14,11 @@ mod images;
 mod intents;
 mod leftovers;
 mod logs;
+mod members;
 mod project;
 mod protection;
 mod provisions;
+mod recreation;
 mod registries;
 #[cfg(test)]
 mod released_state;
@@ -316,6 +318,7 @@ pub(crate) fn start_duties(services: &Arc<Services>) {
     reconciler::run::<unused_images::UnusedImages>(services);
     reconciler::run::<disk_limits::DiskLimits>(services);
     reconciler::run::<repair::Repairs>(services);
+    reconciler::run::<recreation::Recreations>(services);
 }
 
 /// Whether a service has a container, or should have one.

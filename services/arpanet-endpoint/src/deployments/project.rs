@@ -22,11 +22,12 @@ use crate::model::{
     AnyContainer, Caller, CallerKind, DesiredState, Intent, OperationKind, ReleaseKind, ServiceId,
     ServiceVersion,
 };
-use crate::services::Services;
 use crate::services::operations::{self, Claimant};
+use crate::services::replacement::groups;
 use crate::services::revisions::images;
 use crate::services::revisions::releases::NewRelease;
 use crate::services::urls::routes::Routes;
+use crate::services::{Services, vacancies};
 use crate::transport::{ClusterLock, Ownership};
 
 /// Returns when the release is known, or when the call has to wait for its turn.
@@ -121,6 +122,11 @@ pub(super) async fn store_release<'a>(
     Ok(release.store(&services.inventories).await?)
 }
 
+fn group_of(step: &Step<'_>) -> Option<String> {
+    let (_, settings) = step.candidate.target.as_ref()?;
+    ServiceId::named_group(settings.labels())
+}
+
 /// The steps of a plan that change containers.
 pub(super) struct Execution<'a> {
     pub(super) services: Arc<Services>,
@@ -128,7 +134,22 @@ pub(super) struct Execution<'a> {
     pub(super) events: Events<ApplyEvent, ProjectRollback>,
 }
 
-impl Execution<'_> {
+impl<'a> Execution<'a> {
+    /// Iterates over the steps. Among the members of a group, the standing at the time of each step decides which one is next.
+    pub(super) fn in_turn(&self) -> impl Iterator<Item = &Step<'a>> + Send {
+        let mut remaining = Vec::from_iter(&self.steps);
+        std::iter::from_fn(move || {
+            let group = group_of(remaining.first()?);
+            let peers = (0..remaining.len())
+                .filter(|index| group.is_some() && group_of(remaining[*index]) == group);
+            let next = peers.min_by_key(|index| {
+                let service = remaining[*index].candidate.desired.service();
+                groups::standing(&self.services.site, |known| known.is_in_unit(&service))
+            });
+            Some(remaining.remove(next.unwrap_or_default()))
+        })
+    }
+
     /// Same as [`run`](Self::run), as a stored operation that another node can [finish](super::resumption). Also returns the new release.
     async fn run_stored(
         &self,
@@ -178,8 +199,9 @@ impl Execution<'_> {
 
     /// Takes all steps, and returns their warnings. After an error, undoes them.
     async fn run(&self) -> Result<Vec<String>> {
-        let mut warnings = Vec::new();
-        for (index, step) in self.steps.iter().enumerate() {
+        let (mut warnings, mut taken) = (Vec::new(), Vec::new());
+        for step in self.in_turn() {
+            taken.push(step);
             let error = match self.take(step).await {
                 Ok(own) => {
                     warnings.extend(own);
@@ -187,7 +209,7 @@ impl Execution<'_> {
                 }
                 Err(error) => error,
             };
-            let remaining = self.undo(&self.steps[..=index]).await;
+            let remaining = self.undo(&taken).await;
             let outcome = match remaining.is_empty() {
                 true => "was undone".to_owned(),
                 false => format!("could not be undone for {}", remaining.join(", ")),
@@ -220,6 +242,15 @@ impl Execution<'_> {
             }
             return Ok(Vec::new());
         };
+        if let Some((_, settings)) = &candidate.target
+            && candidate.containers.is_empty()
+            && candidate.desired.exists()
+            && vacancies::lacks_host(&services.inventories, settings).await
+        {
+            let warning =
+                format!("{service} stays missing, and keeps its version, because no host is free");
+            return Ok(vec![warning]);
+        }
         let mut neighbours = Neighbours::default();
         for Step {
             candidate: other,
@@ -279,10 +310,10 @@ impl Execution<'_> {
     }
 
     /// Undoes these steps, and returns the names of the services for which that has failed.
-    async fn undo(&self, taken: &[Step<'_>]) -> Vec<String> {
+    async fn undo(&self, taken: &[&Step<'_>]) -> Vec<String> {
         // A service can return only after its successor has released its data and its ports.
         let mut order = Vec::<&Step<'_>>::new();
-        for step in taken.iter().rev() {
+        for &step in taken.iter().rev() {
             order.retain(|other| !step.candidate.succeeds(other.candidate));
             order.push(step);
             order.extend(self.predecessors_of(step.candidate));

@@ -63,7 +63,7 @@ pub(crate) async fn undo(
         replicas,
     )
     .await;
-    for step in &execution.steps {
+    for step in execution.in_turn() {
         let service = step.candidate.desired.service();
         if is_overtaken(services, step) {
             continue;
@@ -155,7 +155,7 @@ async fn finish_rollback(
         candidates.push(target::survey(services, desired, earlier, request).await?);
     }
     let execution = prepare(services, &candidates, request);
-    for step in &execution.steps {
+    for step in execution.in_turn() {
         Box::pin(execution.take(step)).await?;
     }
     project::store_release(services, name, to, &candidates).await?;

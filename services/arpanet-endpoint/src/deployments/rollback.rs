@@ -39,6 +39,8 @@ pub(crate) enum Target {
     Current(Option<u32>),
     /// The absent replicas of the current revision, which are created but not started. They go to this node, if there is one.
     Unstarted(Option<NodeAddr>),
+    /// The missing member of a group with this number, which is [created again](super::recreation).
+    Member(u32),
     /// A step of the rollback of a [project](super::project).
     Planned(Box<ServiceVersion>, Neighbours),
 }
@@ -138,7 +140,7 @@ async fn resolve(
         if let Target::Current(Some(count)) = target {
             version.replicas = *count as usize;
         }
-        if !desired.is_applied() && !matches!(target, Target::Unstarted(_)) {
+        if !desired.is_applied() && !matches!(target, Target::Unstarted(_) | Target::Member(_)) {
             check_scalable(services, desired, &version).await?;
         }
         return Ok(Some(version));
@@ -230,6 +232,7 @@ async fn run(
     } = version;
     let scope = match target {
         Target::Current(_) | Target::Unstarted(_) => Scope::Scale(replicas),
+        Target::Member(number) => Scope::Member(number),
         // The plan has checked the confirmation.
         _ => Scope::Deploy {
             replicas,
@@ -275,6 +278,10 @@ async fn run(
         Target::Unstarted(node) => {
             rollout.create_unstarted(node, &turn).await?;
             empty_result(&service)
+        }
+        Target::Member(_) => {
+            rollout.request_volumes().await?;
+            rollout.run(&turn).await?
         }
         Target::Planned(_, neighbours) => {
             rollout.neighbours = neighbours;

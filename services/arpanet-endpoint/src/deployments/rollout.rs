@@ -21,17 +21,15 @@ use super::{Events, check_not_composed, provisions, run_state, state};
 use crate::decisions::creation::Plan;
 use crate::decisions::replicas::{Differences, Goal};
 use crate::decisions::steps::{Action, Situation};
-use crate::docker::labels;
 use crate::files::FileBundle;
 use crate::images::ClusterImage;
 use crate::inventory::Inventories;
 use crate::model::{
-    AnyContainer, ContainerSummary, DesiredState, Member, Order, Place, RunState, ServiceId,
-    StoredRevision,
+    AnyContainer, DesiredState, Member, Order, Place, RunState, ServiceId, StoredRevision,
 };
 use crate::services::creation::{self, Created};
 use crate::services::replacement::driver::Driver;
-use crate::services::replacement::{groups, listing, members, monitor, readiness, sidecars};
+use crate::services::replacement::{listing, members, monitor, readiness, sidecars};
 use crate::services::revisions::{Template, recorder};
 use crate::services::{Services, ports, start, workloads};
 use crate::transport::{Engine, Lease, OpenCall, RETRY_INTERVAL};
@@ -49,13 +47,15 @@ pub(super) enum Scope {
     Scale(usize),
     /// Nothing. The rollout replaces the replicas that differ from the desired state.
     Repair,
+    /// Nothing. The rollout creates the replica with this number, if that is a missing member of a group that works.
+    Member(u32),
 }
 
 impl Scope {
     pub(super) const fn replicas(self) -> Option<usize> {
         match self {
             Self::Deploy { replicas, .. } | Self::Scale(replicas) => Some(replicas),
-            Self::Repair => None,
+            Self::Repair | Self::Member(_) => None,
         }
     }
 }
@@ -169,16 +169,27 @@ impl Rollout {
         self.services.inventories.desired(&self.service)
     }
 
-    fn compare<'m>(&self, members: &'m [Member]) -> Differences<'m> {
+    pub(super) fn compare<'m>(&self, members: &'m [Member]) -> Differences<'m> {
         let revision = &self.revision.id;
-        match self.scope.replicas() {
-            Some(replicas) => Goal {
+        match self.scope {
+            Scope::Deploy { replicas, .. } | Scope::Scale(replicas) => Goal {
                 revision,
                 replicas,
                 other_variant_until: self.desired().other_variant_until(&self.revision),
             }
             .compare(members),
-            None => Differences::for_repair(&self.desired(), revision, members),
+            Scope::Repair => Differences::for_repair(&self.desired(), revision, members),
+            Scope::Member(number) => {
+                let (desired, present) =
+                    (self.desired(), members.iter().map(|member| member.number));
+                Differences {
+                    added: desired
+                        .missing(present)
+                        .filter(|own| *own == number)
+                        .collect(),
+                    ..Differences::default()
+                }
+            }
         }
     }
 
@@ -203,42 +214,23 @@ impl Rollout {
     async fn change(&self, turn: &Turn, applied: &mut Applied) -> Result<()> {
         let inventories = &self.services.inventories;
         let observer = |member: &Member, action| self.report_step(member, action);
-        let (_group_turn, mut driver) = turn.prepare(self.lock()).await?;
+        let (group_turn, mut driver) = turn.prepare(self.lock()).await?;
         driver.observer = Some(&observer);
         driver.cancellation = Arc::clone(&turn.cancellation);
-        let members = self.settle(&mut driver).await?;
+        let mut members = self.settle(&mut driver).await?;
         turn.check()?;
         recorder::catch_up(&self.services, &self.service).await;
         self.check_revision()?;
-        let (differences, keeps_revision) = (self.compare(&members), self.keeps_revision());
-        let prepare = async {
-            let requests = self.requests(&differences).await?;
-            if differences.has_changes() {
-                self.store_goal(keeps_revision).await?;
-            }
-            let created = self.create_all(requests, turn).await?;
-            Ok((self.announce_start_on_data(&created).await?, created))
-        };
-        let (is_in_history, created) = match prepare.await {
-            Ok(prepared) => prepared,
-            Err(error) => return Err(self.give_up(error).await),
-        };
-        created
-            .iter()
-            .for_each(|new| record_creation(applied, &new.plan, &differences));
-        record_others(applied, &differences);
-        let members = match self.replace(&mut driver, &created, &differences).await {
-            Ok(members) => members,
-            // Some replicas can have the new revision, so the goal stays until the others have it, too.
-            Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
-            Err(error) => {
-                if is_in_history && error.kind() == ErrorKind::RolledBack {
-                    self.undo_start_on_data(&created).await;
-                    self.acknowledge(&Ok(())).await;
-                }
-                return Err(self.give_up(error).await);
-            }
-        };
+        let keeps_revision = self.keeps_revision();
+        if group_turn.is_some() {
+            let steps =
+                self.replace_all_but_last(turn, &mut driver, members, keeps_revision, applied);
+            members = Box::pin(steps).await?;
+        }
+        let differences = self.compare_rest(&members, applied);
+        let (created, members) = self
+            .hand_over(turn, &mut driver, &differences, keeps_revision, applied)
+            .await?;
         let is_replica = |member: &&Member| {
             let mut removed = differences.surplus.iter().chain(&differences.duplicates);
             member.place == Place::Current && removed.all(|other| other.key != member.key)
@@ -277,6 +269,45 @@ impl Rollout {
         let completed = Box::pin(workloads::complete_service(inventories, &self.service)).await;
         Ok(completed
             .map_err(|error| error.with_hint("correct the cause, or deploy another version"))?)
+    }
+
+    /// Stores the goal, and applies some differences. Returns the new containers, and all containers after the handover.
+    pub(super) async fn hand_over(
+        &self,
+        turn: &Turn,
+        driver: &mut Driver<'_>,
+        differences: &Differences<'_>,
+        keeps_revision: bool,
+        applied: &mut Applied,
+    ) -> Result<(Vec<Created>, Vec<Member>)> {
+        let prepare = async {
+            let requests = self.requests(differences).await?;
+            if differences.has_changes() {
+                self.store_goal(keeps_revision).await?;
+            }
+            let created = self.create_all(requests, turn).await?;
+            Ok((self.announce_start_on_data(&created).await?, created))
+        };
+        let (is_in_history, created) = match prepare.await {
+            Ok(prepared) => prepared,
+            Err(error) => return Err(self.give_up(error).await),
+        };
+        created
+            .iter()
+            .for_each(|new| record_creation(applied, &new.plan, differences));
+        record_others(applied, differences);
+        match self.replace(driver, &created, differences).await {
+            Ok(members) => Ok((created, members)),
+            // Some replicas can have the new revision, so the goal stays until the others have it, too.
+            Err(error) if error.kind() == ErrorKind::Unavailable => Err(error),
+            Err(error) => {
+                if is_in_history && error.kind() == ErrorKind::RolledBack {
+                    self.undo_start_on_data(&created).await;
+                    self.acknowledge(&Ok(())).await;
+                }
+                Err(self.give_up(error).await)
+            }
+        }
     }
 
     /// Lets the new containers take over, and removes the surplus ones. Returns the containers after the handover.
@@ -348,21 +379,6 @@ impl Rollout {
         locks.await
     }
 
-    /// Waits until the other members of its group are ready, if the rollout replaces a container.
-    async fn take_turn_in_group(&self) -> Result<Option<Lease>> {
-        let inventories = &self.services.inventories;
-        let group = ServiceId::group(self.template.settings.labels(), "");
-        let is_own = |known: &ContainerSummary| known.is_in_unit(&self.service);
-        let is_outdated =
-            |known: &ContainerSummary| is_own(known) && known.revision() != self.revision.id;
-        match labels::is_named_group(&group)
-            && inventories.site.nodes().containers().any(is_outdated)
-        {
-            true => Ok(groups::take_turn(inventories, &group, is_own).await?),
-            false => Ok(None),
-        }
-    }
-
     /// Ends the deploy that an earlier call has left, and returns the containers of the service.
     async fn settle(&self, driver: &mut Driver<'_>) -> Result<Vec<Member>> {
         let (site, inventories) = (&self.services.site, &self.services.inventories);
@@ -432,7 +448,7 @@ impl Rollout {
     }
 
     /// Starts a replica unless it runs, and waits until it is ready.
-    async fn confirm(&self, member: &Member) -> Result<()> {
+    pub(super) async fn confirm(&self, member: &Member) -> Result<()> {
         let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
         let engine = nodes.live_engine(member.node)?;
         if !member.is_running {

@@ -17,8 +17,8 @@ use crate::model::{Intent, Member, Place, RunState, ServiceId};
 use crate::services::relocation::failover;
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::ending::End;
-use crate::services::replacement::listing;
 use crate::services::replacement::rolling_restart::is_working;
+use crate::services::replacement::{groups, listing};
 use crate::services::start::Inspected;
 use crate::services::{Services, workloads};
 use crate::transport::{Engine, Lease, Parameters, Verb};
@@ -197,13 +197,22 @@ impl Call<'_> {
 
     async fn restart_all(&self, turn: &Turn) -> Result<Applied> {
         let (mut replicas, mut applied) = (self.settle().await?, empty_result(self.service));
-        let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
-        // A broken replica is first, so that a repeated call does not break a further one.
-        replicas.sort_by_key(|member| is_working(&nodes, &member.id));
-        for member in &replicas {
-            let nodes = self.services.site.nodes();
+        let (site, inventories) = (&self.services.site, &self.services.inventories);
+        while !replicas.is_empty() {
+            let nodes = site.nodes();
+            // A broken replica is first, so that a repeated call does not break a further one.
+            replicas.sort_by_cached_key(|member| {
+                let standing = groups::standing(site, |known| known.id == member.id);
+                (
+                    is_working(&nodes, &member.id),
+                    standing == groups::Standing::Leading,
+                )
+            });
+            let member = &replicas.remove(0);
             let engine = nodes.live_engine(member.node)?;
             let container = engine.inspect(&member.id).await?;
+            let group_turn = async { Ok(groups::take_turn_of(inventories, &container).await?) };
+            let _group_turn = turn.prepare(group_turn).await?;
             let restart = async {
                 self.report(ApplyStage::Starting, member);
                 if container.is_running() {

@@ -377,6 +377,10 @@ impl ValidSpec {
         );
         let leader_check = spec.leader.iter().map(|probe| with_port(probe, spec));
         set(label::LEADER, list(leader_check));
+        set(
+            label::GROUP_REPLACE,
+            list(spec.group_replace.then_some(true)),
+        );
         set(label::NODE, spec.nodes.clone());
         set(label::FAILOVER, list(spec.failover));
         let order = spec.stop_first.then_some(policy::STOP_FIRST);

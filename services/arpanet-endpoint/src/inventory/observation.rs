@@ -185,8 +185,10 @@ impl Observation<'_> {
         let fails_check = matches!(self.health, Some(ContainerHealth::Failing { .. }));
         let has_passed = self.is_marked_ready || self.health == Some(&ContainerHealth::Passing);
         // After a reboot, the engine does not know that the checks of the label have yet to pass.
+        let was_starting = (self.previous).is_some_and(|old| old.state() == ServingState::Starting);
+        // A member must not count as ready early, because another member would then stop.
         let awaits_checks = self.has_address
-            && (self.previous).is_some_and(|old| old.state() == ServingState::Starting)
+            && (was_starting || self.listed.labels().membership().is_some())
             && match self.health {
                 None => self.listed.labels().is_set(label::CHECK),
                 Some(health) => matches!(health, ContainerHealth::Starting { .. }),

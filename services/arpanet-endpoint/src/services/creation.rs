@@ -51,6 +51,7 @@ pub(crate) async fn create(
     let mut locks = BTreeSet::from_iter(volumes.map(ClusterLock::Volume));
     locks.extend((!request.name.is_empty()).then(|| ClusterLock::Container(request.name.clone())));
     locks.extend(urls::locks(site, request));
+    locks.extend(ServiceId::named_group(request.labels()).map(ClusterLock::Placement));
     let (mut lease, since) = (site.lock_all(locks).await?, Instant::now());
     let mut recalled = (services.images).recall(request.settings.image(), &request.image_id);
     let first_prune = OnceLock::<Instant>::new();

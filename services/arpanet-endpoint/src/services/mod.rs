@@ -7,6 +7,7 @@
 //! - [`relocation`] moves containers, and fails them over.
 //! - [`workloads`] derives containers from others, and [`aside`] keeps one that Compose has removed.
 //! - [`revisions`] keeps the templates, images and logs of the earlier versions of each service.
+//! - [`vacancies`] decides whether a group has a host for a missing member, and may get it without its data.
 //! - [`operations`] lets one deploy own a project.
 //! - The [`reconciler`] runs everything that no request is waiting for.
 
@@ -41,6 +42,7 @@ mod stops;
 pub(crate) mod successor;
 mod survey;
 mod sweep;
+pub(crate) mod vacancies;
 mod volume_removals;
 
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 use arpanet_core::{AppAddr, NodeAddr};
 
 use super::addresses::TakeTurn;
-use super::{fencing, runtimes, workloads};
+use super::{fencing, runtimes, vacancies, workloads};
 use crate::decisions;
 use crate::docker::{Container, ContainerName};
 use crate::error::{Error, Result};
@@ -97,6 +97,10 @@ impl Inspected<'_> {
             return Ok(());
         }
         fencing::check_is_member(site, self.container).await?;
+        let (all_labels, replica) = (self.container.labels(), self.container.replica());
+        if vacancies::can_start_empty(self.inventories, all_labels, replica) {
+            return Ok(());
+        }
         let lost = self.inventories.lost_data();
         decisions::backups::check_first_start(self.container, &lost, &backups)
     }

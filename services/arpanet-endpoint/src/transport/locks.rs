@@ -60,6 +60,9 @@ pub(crate) enum ClusterLock {
     /// The service API does not remove the network of a project while it creates containers in that.
     #[display("project {_0}")]
     Project(String),
+    /// A host that was found to have no member of this group gets no other one, until all nodes know its new member.
+    #[display("placement {_0}")]
+    Placement(String),
     /// A name that was found to be free stays free until its container exists.
     #[display("container {_0}")]
     Container(ContainerNameBuf),

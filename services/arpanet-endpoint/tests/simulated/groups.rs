@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use arpanet_core::deployment::ServiceSpec;
-use arpanet_core::relocation::MoveGoal;
 use arpanet_core::runtime::ContainerSpec;
+use arpanet_testkit::simulation::ContainerFault;
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -14,8 +14,8 @@ use crate::client::{Docker, Outcome, Service, assert_refused, id};
 use crate::cluster::{IMAGES, SimulatedCluster, wait};
 use crate::deploys::containers;
 
-const NAMES: [&str; 3] = ["one", "two", "three"];
-const SLOW: &str = IMAGES[1].0;
+pub(crate) const NAMES: [&str; 3] = ["one", "two", "three"];
+pub(crate) const SLOW: &str = IMAGES[1].0;
 
 fn ungrouped(version: &str, image: &str) -> [Service; 3] {
     NAMES.map(|name| {
@@ -27,7 +27,7 @@ fn ungrouped(version: &str, image: &str) -> [Service; 3] {
     })
 }
 
-fn store(version: &str, image: &str) -> [Service; 3] {
+pub(crate) fn store(version: &str, image: &str) -> [Service; 3] {
     ungrouped(version, image).map(|service| service.label("arpanet.group", "Store"))
 }
 
@@ -38,7 +38,7 @@ async fn start(hosts: usize) -> SimulatedCluster {
     cluster
 }
 
-fn hosts_of_members(cluster: &SimulatedCluster) -> BTreeSet<usize> {
+pub(crate) fn hosts_of_members(cluster: &SimulatedCluster) -> BTreeSet<usize> {
     let has_member = |host: &usize| {
         cluster.hosts[*host]
             .containers()
@@ -49,13 +49,20 @@ fn hosts_of_members(cluster: &SimulatedCluster) -> BTreeSet<usize> {
 }
 
 /// Returns the lowest number of members that have run for 2 s, which they need to become ready, while a job runs.
-async fn fewest_ready<T>(cluster: &SimulatedCluster, job: impl Future<Output = T>) -> (usize, T) {
+pub(crate) async fn fewest_ready<T>(
+    cluster: &SimulatedCluster,
+    job: impl Future<Output = T>,
+) -> (usize, T) {
     const STEP: Duration = Duration::from_millis(10);
-    let (mut fewest, mut history) = (usize::MAX, Vec::<BTreeSet<String>>::new());
+    let (mut fewest, mut history) = (usize::MAX, Vec::<BTreeSet<_>>::new());
     let watch = async {
         loop {
             let all = cluster.hosts.iter().flat_map(|host| host.containers());
-            history.push(all.filter(|it| it.is_running()).map(|it| it.id).collect());
+            history.push(
+                all.filter(|it| it.is_running())
+                    .map(|it| (it.started(), it.id))
+                    .collect(),
+            );
             let earlier = &history[history.len().saturating_sub(190)];
             fewest = fewest.min(earlier.intersection(&history[history.len() - 1]).count());
             sleep(STEP).await;
@@ -144,7 +151,7 @@ async fn no_member_stops_while_another_one_is_lost() {
     assert_refused(
         docker.up(changed).await,
         &[
-            "shop-one-1 keeps its version, because shop-three-1 of its group is on",
+            "shop-one-1 must keep running, because shop-three-1 of its group is on",
             "stop shop-one-1",
         ],
     );
@@ -179,24 +186,140 @@ async fn a_member_runs_after_the_loss_of_the_entry_node_at_any_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drain_prefers_a_host_without_a_member_and_status_warns_otherwise() {
-    for (hosts, crowded) in [(4, 0), (3, 1)] {
+async fn a_drain_moves_a_member_only_to_a_host_without_one() {
+    for (hosts, result) in [(4, " moved "), (3, "has another member of the group store")] {
         let cluster = start(hosts).await;
-        let node = cluster.hosts[*hosts_of_members(&cluster).first().unwrap()].address;
+        let goal = cluster.evacuation(*hosts_of_members(&cluster).first().unwrap(), None);
+        let lines = cluster.relocate_volumes(0, goal).await.unwrap();
+        assert!(lines.contains(result), "{lines}");
+        assert_eq!(hosts_of_members(&cluster).len(), 3);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_group_needs_a_host_for_each_member_unless_it_can_use_only_one() {
+    let cluster = SimulatedCluster::with_hosts(2).await;
+    let reasons = ["has another member of the group store", "add-host"];
+    assert_refused(cluster.docker(0).up(&store("1", SLOW)).await, &reasons);
+
+    for (hosts, node) in [(1, ""), (3, "0.2")] {
+        let cluster = SimulatedCluster::with_hosts(hosts).await;
+        let store = |version| store(version, SLOW).map(|own| own.label("arpanet.node", node));
+        for version in ["1", "2"] {
+            cluster.docker(0).up(&store(version)).await.unwrap();
+            wait(30).await;
+        }
+        assert_eq!(hosts_of_members(&cluster).len(), 1);
+        cluster.docker(0).down(&store("2")).await.unwrap();
+        let led = store("3").map(|own| own.label("arpanet.leader", "http:8008/primary"));
+        assert_refused(cluster.docker(0).up(&led).await, &reasons);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_that_share_a_host_stay_deployable_and_a_drain_separates_them() {
+    let cluster = SimulatedCluster::with_images().await;
+    let docker = cluster.docker(0);
+    docker.up(&ungrouped("1", SLOW)).await.unwrap();
+    wait(60).await;
+    docker.up(&store("2", SLOW)).await.unwrap();
+    docker.down(&[]).await.unwrap();
+    docker.up(&store("3", SLOW)).await.unwrap();
+    wait(60).await;
+    let groups = &cluster.node(0).applications().crowded_groups;
+    assert!(groups.len() == 1 && groups[0].containers.len() == 3);
+
+    let goal = cluster.evacuation(cluster.hosts_of("shop-one-1")[0], None);
+    let (fewest, lines) = fewest_ready(&cluster, cluster.relocate_volumes(0, goal)).await;
+    assert_eq!(
+        (fewest, hosts_of_members(&cluster).len()),
+        (2, 3),
+        "{lines:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_members_never_fail_over_to_one_host() {
+    let mut cluster = SimulatedCluster::with_hosts(5).await;
+    let member = Service::stateless("store", 4).label("arpanet.group", "store");
+    let member = member.label("arpanet.failover", "true");
+    cluster.docker(0).up(&[member]).await.unwrap();
+    wait(60).await;
+    let earlier = hosts_of_members(&cluster);
+    for host in earlier.iter().take(2) {
+        cluster.power_off(*host).await;
+    }
+    wait(600).await;
+    let free = (0..5).find(|host| !earlier.contains(host)).unwrap();
+    assert_eq!(cluster.hosts[free].containers().len(), 1);
+    assert!(
         cluster
-            .relocate_volumes(0, MoveGoal::Evacuate { node, home: None })
-            .await
-            .unwrap();
-        wait(5).await;
-        assert_eq!(hosts_of_members(&cluster).len(), 3 - crowded);
-        let groups = &cluster.node(0).applications().crowded_groups;
-        assert_eq!(groups.len(), crowded);
+            .hosts
+            .iter()
+            .all(|host| host.containers().len() == 1)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_member_moves_or_restarts_while_another_one_is_unhealthy() {
+    let cluster = start(4).await;
+    let all = cluster.hosts.iter().enumerate();
+    let mut members = all.filter_map(|(number, host)| Some((number, host.containers().pop()?)));
+    let [(host, own), (other_host, other)] = [(); 2].map(|()| members.next().unwrap());
+    let other_engine = &cluster.hosts[other_host].engine;
+    other_engine.state().set_unhealthy(&other.id, true);
+    wait(2).await;
+    let reason = format!(
+        "{} must keep running, because {} of its group",
+        own.name, other.name
+    );
+    // Without its volumes, the member stays, and the reboot of its host would stop it.
+    let goal = || cluster.evacuation(host, None);
+    for lines in [
+        cluster.relocate_volumes(0, goal()).await,
+        cluster.relocate(0, goal(), false).await,
+    ] {
+        let last = lines.unwrap().lines().last().unwrap().to_owned();
         assert!(
-            groups
-                .iter()
-                .all(|it| it.group == "store" && it.containers.len() == 2)
+            last.contains(" failed ") && last.contains(&reason),
+            "{last}"
         );
     }
+    assert_refused(
+        cluster.docker(0).act("restart", &own.name).await,
+        &[&reason],
+    );
+    assert_eq!(cluster.hosts[host].containers()[0].started(), own.started());
+    cluster.docker(0).act("restart", &other.name).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn compose_gets_the_result_of_the_label_for_a_check_as_the_health() {
+    let cluster = SimulatedCluster::start().await;
+    let web = Service::stateless("web", 1)
+        .on(1)
+        .label("arpanet.check", "tcp:80");
+    let web = web
+        .label("arpanet.check.interval", "1s")
+        .label("arpanet.check.rise", "5");
+    cluster.compose_up(0, &[web]).await;
+    let health = async || {
+        let compose = cluster.docker(0);
+        compose.begin_compose_run();
+        let mut inspected = compose.inspect("shop-web-1").await.unwrap();
+        assert_eq!(inspected["Config"]["Healthcheck"]["Test"][0], "CMD");
+        inspected["State"]["Health"]["Status"].take()
+    };
+    assert_eq!(health().await, "starting");
+    wait(30).await;
+    assert_eq!(health().await, "healthy");
+    let (node, name) = (cluster.hosts[1].address, "shop-web-1".parse().unwrap());
+    let fault = ContainerFault::Fails("no table".to_owned());
+    cluster.world.set_fault(node, &name, Some(fault)).unwrap();
+    wait(30).await;
+    assert_eq!(health().await, "unhealthy");
+    let inspected = cluster.docker(0).inspect("shop-web-1").await.unwrap();
+    assert!(inspected["State"]["Health"].is_null());
 }
 
 #[tokio::test(start_paused = true)]

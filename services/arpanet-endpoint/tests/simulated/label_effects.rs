@@ -30,6 +30,8 @@ async fn up_and_run_refuse_a_label_without_effect() {
         (label::INGRESS_PREFER, "local", "without arpanet.ingress"),
         (label::UNHEALTHY, "restart", "without a healthcheck"),
         (label::SOCKET, "read-only", "without a mount"),
+        (label::GROUP_REPLACE, "true", "without arpanet.group"),
+        (label::GROUP_REPLACE, "often", "not a valid value"),
         (label::HOME, "0.2", "without a published port"),
     ] {
         let wrong = web.clone().label(name, value);

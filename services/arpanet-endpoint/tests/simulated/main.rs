@@ -42,6 +42,8 @@ mod leaders;
 mod lists;
 mod lost_data;
 mod lost_replicas;
+mod member_order;
+mod missing_members;
 mod monitors;
 mod moves;
 mod operations;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use arpanet_core::conventions::Suffix;
 use arpanet_core::{ErrorKind, NodeAddr, label};
 
-use super::fit::{ASSUMED_MEMORY_BYTES, Demands, Host};
+use super::fit::{self, ASSUMED_MEMORY_BYTES, Demands, Host};
 use super::overlap::Succession;
 use super::placed::{self, Creation, PlacedContainer};
 use super::placement::{Candidate, Needs, Placement, place};
@@ -18,10 +18,13 @@ use super::{
     backups, duplicates, group_names, label_effects, local_projects, ownership, shared_names, urls,
     workloads,
 };
-use crate::docker::{ContainerKey, ContainerNameBuf, Settings, Volume, is_anonymous, labels};
+use crate::docker::{
+    ContainerKey, ContainerNameBuf, Labels, Settings, Volume, is_anonymous, labels,
+};
 use crate::error::Result;
 use crate::model::{
-    CopiedFiles, DataKind, Found, Generation, Order, Stamp, VolumeLocation, data_of,
+    AnyContainer, ContainerSummary, CopiedFiles, DataKind, Found, Generation, Order, Stamp,
+    VolumeLocation, VolumeSummary, data_of,
 };
 
 #[derive(Debug)]
@@ -92,7 +95,10 @@ pub fn plan(
     let succession = Succession::decide(survey, &publication)?;
     let generation = succession.generation;
     let ties = Ties::find(survey, &publication, &candidates)?;
-    let demands = Demands::of_request(request, &ties.all, obstacles);
+    let mut demands = Demands::of_request(request, &ties.all, obstacles);
+    if request.is_member() {
+        demands.shared_hosts = shared_hosts(survey, &hosts, &demands, &ties);
+    }
     for (candidate, host) in candidates.iter_mut().zip(&hosts) {
         candidate.obstacle = host.exclusion(&demands);
     }
@@ -102,8 +108,15 @@ pub fn plan(
         preferences: ties.preferences(publication.home, &hosts, &placed_containers),
         memory: request.settings.memory().max(ASSUMED_MEMORY_BYTES),
     };
+    let remedy = || {
+        let taken = Some(fit::has_member(&request.group));
+        if candidates.iter().any(|other| other.obstacle == taken) {
+            return Some(fit::FREE_HOST_HINT.to_owned());
+        }
+        ties.remedy()
+    };
     let Placement { node, reason } =
-        place(&needs, &candidates).map_err(|error| match ties.remedy() {
+        place(&needs, &candidates).map_err(|error| match remedy() {
             Some(hint) if error.kind() == ErrorKind::Conflict => error.with_hint(hint),
             _ => error,
         })?;
@@ -191,6 +204,7 @@ pub fn plan(
         is_kept,
         is_announced: is_kept
             || has_new_data
+            || request.is_member()
             || request.labels().requests_url()
             || request.workload().has_derived()
             || !request.project.is_empty(),
@@ -222,11 +236,52 @@ fn describe_hosts(
         }
         let here = instances.iter().filter(|other| other.node == node.address);
         host.candidate.instances = here.count();
+        // After `compose down`, such a volume can belong to a member that needs this host again.
+        let is_unused = |volume: &VolumeSummary| {
+            !volume.is_shared
+                && Labels(&volume.labels).get(labels::PROJECT) == request.project
+                && !(placed_containers.iter()).any(|user| user.volumes.contains(&volume.name))
+        };
+        let awaits_member =
+            request.is_member() && survey.predecessor.is_none() && node.volumes().any(is_unused);
+        host.candidate.instances += usize::from(awaits_member);
         // The entry node gets the project's containers with paths in any case.
         host.candidate.containers +=
             usize::from(node.address == survey.entry && !request.project.is_empty());
     }
     hosts
+}
+
+/// Returns the nodes that a new member may share with other members, because a refusal would separate nothing.
+///
+/// These are the nodes that have this member already. Without a leader check, it is also the only node that could ever run the member.
+fn shared_hosts(
+    survey: &Survey,
+    hosts: &[Host],
+    demands: &Demands,
+    ties: &Ties<'_>,
+) -> BTreeSet<NodeAddr> {
+    let (request, volumes) = (&survey.request, survey.request.volumes());
+    let is_same_member = |known: &ContainerSummary| {
+        let is_renamed = request.replaces.iter().any(|old| known.is_in_unit(old))
+            && (volumes.iter()).any(|name| known.has_data(DataKind::Volume, name));
+        is_renamed
+            || (known.replica().as_str() == request.shown_name() && !survey.removals.covers(known))
+    };
+    let nodes = survey.nodes.iter();
+    let present = nodes.filter(|node| node.containers().any(is_same_member));
+    let mut shared = BTreeSet::from_iter(present.map(|node| node.address));
+    let is_possible = |host: &&Host| {
+        host.info.is_some()
+            && host.violation(demands).is_none()
+            && host.candidate.missing_tie(&ties.all).is_none()
+    };
+    if let [only] = Vec::from_iter(hosts.iter().filter(is_possible))[..]
+        && !request.labels().is_set(label::LEADER)
+    {
+        shared.insert(only.candidate.address);
+    }
+    shared
 }
 
 /// Fails if the predecessor has a duplicate, or is lost and cannot be replaced.

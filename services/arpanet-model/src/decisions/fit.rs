@@ -71,7 +71,23 @@ const FILTERS: &[Filter] = &[
     },
     |host, demands| host.candidate.missing_tie(&demands.ties),
     |host, demands| demands.sidecars.iter().find_map(|own| host.exclusion(own)),
+    // It is last, so that its reason means that the node would otherwise fit.
+    |host, demands| {
+        let may_share = demands.purpose == Purpose::Derivation
+            || demands.shared_hosts.contains(&host.candidate.address);
+        let group = demands.membership.as_deref().filter(|_| !may_share)?;
+        host.groups.contains(group).then(|| has_member(group))
+    },
 ];
+
+/// Returns why a node cannot get a further member of a group, as the end of a sentence about the node.
+pub fn has_member(group: &str) -> String {
+    let (_, name) = group.split_once(labels::GROUP_MARK).unwrap_or_default();
+    format!("has another member of the group {name}")
+}
+
+/// The hint for a member that no node fits.
+pub const FREE_HOST_HINT: &str = "each member of a group needs a host of its own; arpanet2 add-host adds one, and arpanet2 move CONTAINER --volumes frees one";
 
 /// Why no container can be replaced on a node, as the end of a sentence about the node.
 pub const LACKS_REDIRECTS: &str = "has an overlay that cannot redirect addresses";
@@ -133,6 +149,12 @@ pub struct Demands {
     /// The demands of the sidecars that come with it. In a move, each container of a party has its own instead.
     #[serde(skip)]
     pub sidecars: Vec<Demands>,
+    /// See [`Labels::membership`](crate::docker::Labels::membership).
+    #[serde(skip)]
+    pub membership: Option<String>,
+    /// The nodes that a new member may share with other members.
+    #[serde(skip)]
+    pub(super) shared_hosts: BTreeSet<NodeAddr>,
 }
 
 impl Demands {
@@ -148,6 +170,7 @@ impl Demands {
             is_confined: settings.is_confined(),
             is_untrusted: settings.egress().is_some(),
             min_version: settings.min_version(),
+            membership: settings.labels().membership().map(str::to_owned),
             ..Self::default()
         }
     }
@@ -164,6 +187,7 @@ impl Demands {
             image_obstacles: image_obstacles.clone(),
             min_version: request.settings.min_version_for_data(),
             client_version: request.parameters.version,
+            membership: request.is_member().then(|| request.group.clone()),
             ..Self::of(&request.settings)
         }
     }
@@ -226,6 +250,8 @@ pub struct Host {
     pub(super) free_disk: u64,
     /// The runtimes that other engines list, and this one does not. An engine can also have runtimes that it does not list.
     missing_runtimes: BTreeSet<String>,
+    /// The groups of which it has a member, even a stopped one.
+    pub groups: BTreeSet<String>,
     /// Only collected for a move.
     pub move_candidates: Vec<MoveCandidate>,
     /// Only measured for a move with volumes.
@@ -241,6 +267,7 @@ impl Host {
             cpus: 0,
             free_disk: 0,
             missing_runtimes: BTreeSet::new(),
+            groups: BTreeSet::new(),
             move_candidates: Vec::new(),
             disk: Disk::default(),
         }
@@ -266,6 +293,9 @@ impl Host {
             let resources = status.and_then(|own| own.resources).unwrap_or_default();
             let here = placed_containers.iter().filter(|own| own.node == address);
             let (replaced, mut active): (Vec<_>, Vec<_>) = here.partition(|own| own.is_replaced);
+            let groups = active.iter().map(|placed| &placed.group);
+            let named = groups.filter(|group| labels::is_named_group(group));
+            host.groups = named.cloned().collect();
             active.retain(|placed| placed.is_active);
             let limits = |all: &[&PlacedContainer]| {
                 let limits = all.iter().map(|placed| placed.memory);

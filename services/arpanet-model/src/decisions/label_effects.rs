@@ -112,6 +112,7 @@ fn find_missing_condition(survey: &Survey, own: &BTreeMap<String, String>) -> Op
     let (request, all_labels) = (&survey.request, survey.request.labels());
     let has = |name: &str| own.contains_key(name);
     let has_check = || has(label::CHECK) || survey.image.has_engine_check_with(&request.settings);
+    let is_replaced = policy::replaces_members(all_labels) == Ok(true);
     let backup_option = BACKUP_OPTIONS.into_iter().find(|name| has(name));
     let (name, condition) = if let Some(name) = backup_option.filter(|_| !has(label::BACKUP)) {
         let condition = format!(
@@ -122,6 +123,16 @@ fn find_missing_condition(survey: &Survey, own: &BTreeMap<String, String>) -> Op
     } else if matches!(policy::restart_delay(all_labels), Ok(Some(_))) && !has_check() {
         let condition = format!("without a healthcheck or the label {}", label::CHECK);
         (label::UNHEALTHY, condition)
+    } else if is_replaced && !request.is_in_group() {
+        (label::GROUP_REPLACE, format!("without {}", label::GROUP))
+    } else if is_replaced && request.project.is_empty() {
+        let condition = "outside of Compose and the service API".to_owned();
+        (label::GROUP_REPLACE, condition)
+    } else if is_replaced && !has_check() && !has(label::LEADER) {
+        let (check, leader) = (label::CHECK, label::LEADER);
+        let condition =
+            format!("without a healthcheck, {check} or {leader}, which shows that the group works");
+        (label::GROUP_REPLACE, condition)
     } else if has(label::SOCKET) && !request.mounts.iter().any(|mount| mount.is_docker_socket()) {
         (label::SOCKET, "without a mount of docker.sock".to_owned())
     } else if has(label::HOME) && request.ports.is_empty() {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use arpanet_core::NodeAddr;
 use serde::{Deserialize, Serialize};
 
-use super::fit::{Demands, Host};
+use super::fit::{self, Demands, Host};
 use super::placement::Candidate;
 use crate::docker::{ContainerId, ContainerIdBuf, ContainerNameBuf};
 use crate::error::{Error, Result};
@@ -179,7 +179,23 @@ impl<'a> Planner<'a> {
         let limits = running.map(|member| member.demands.memory);
         let memory = limits.fold(0, u64::saturating_add);
         let shortage = || format!("has only {} MiB of memory left", free >> 20);
+        // The host lacks the members that earlier moves of this plan bring.
+        let arrival = |own: &&MoveCandidate| {
+            let group = own.demands.membership.as_deref()?;
+            let is_here = |other: &&Move<'_>| {
+                (other.to.as_ref()).is_ok_and(|node| node.address == host.candidate.address)
+            };
+            let mut arriving = self
+                .moves
+                .iter()
+                .filter(is_here)
+                .flat_map(|other| &other.party);
+            arriving
+                .any(|other| other.group == group)
+                .then(|| fit::has_member(group))
+        };
         (party.iter().find_map(|own| host.exclusion(&own.demands)))
+            .or_else(|| party.iter().find_map(arrival))
             .or_else(|| (free < memory).then(shortage))
             .or_else(|| Disk::shortage(self.rooms[to], bytes))
     }

@@ -93,6 +93,12 @@ impl ContainerRequest {
         labels::is_named_group(&self.group)
     }
 
+    /// Whether it is in a group, and needs a host without another member. Hooks and global services have their hosts already.
+    pub(crate) fn is_member(&self) -> bool {
+        let has_own_host = matches!(self.workload(), Workload::Replica | Workload::GroupMember);
+        self.is_in_group() && has_own_host
+    }
+
     /// Returns the names of its volumes.
     pub fn volumes(&self) -> BTreeSet<&str> {
         let volumes = self.mounts.iter().filter(|mount| !mount.is_bind());
@@ -121,7 +127,7 @@ impl ContainerRequest {
     }
 
     /// Returns the name for messages, which is that of its replica.
-    pub(crate) fn shown_name(&self) -> &str {
+    pub fn shown_name(&self) -> &str {
         match split_temporary(&self.name).filter(|_| self.predecessor.is_some()) {
             Some((_, replica)) => replica,
             None if self.name.is_empty() => "the container",

@@ -95,7 +95,7 @@ const MAX_SERVICE_BYTES: usize = 253;
 pub const READ: &[&str] = &[
     ID, PROJECT, SERVICE, NUMBER, CONFIG_HASH, ONE_OFF, label::REVISION, REPLICA, ORIGINAL, CALLER, GENERATION, NODE, GROUP, HOME, MEMORY,
     PORTS, label::PUBLISHED, label::PORTS_OF, REPLACES, FORMER_IDS, label::MODE, label::FAILOVER, label::UNHEALTHY, label::DISPOSABLE, label::SOCKET, label::UPDATE,
-    label::SHAREABLE, label::UPDATE_MONITOR, label::PROXY, label::BACKUP, DISK_LIMIT, label::LEADER,
+    label::SHAREABLE, label::UPDATE_MONITOR, label::PROXY, label::BACKUP, DISK_LIMIT, label::LEADER, label::GROUP_REPLACE,
     label::UPDATE_TIMEOUT, label::HOME, label::NODE, IMAGE, HOOK, DEPENDS_ON, label::INGRESS, label::SERVICE, label::GROUP, label::NET,
     label::IP, label::PORT, label::PLUGIN, TIMEOUT, WORKING_DIR, CONFIG_FILES,
     label::PLACEMENT, label::FORMER_ADDRESSES, FILES, REQUEST, SIDECARS, CRASH, SPEC, label::URL, label::URLS, label::CADDY, label::PROTOCOL, label::STICKY,

@@ -84,6 +84,11 @@ impl ServiceId {
         }
     }
 
+    /// Returns the [group](Self::group) of a request or a template, if it has the label [`label::GROUP`].
+    pub fn named_group(labels: Labels<'_>) -> Option<String> {
+        Some(Self::group(labels, "")).filter(|group| labels::is_named_group(group))
+    }
+
     pub fn project(&self) -> Option<&str> {
         match self {
             Self::InProject { project, .. } => Some(project),

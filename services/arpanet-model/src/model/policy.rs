@@ -95,6 +95,11 @@ pub fn is_shareable(labels: Labels<'_>) -> Result<bool> {
     Ok(flag(labels, label::SHAREABLE)? == Some(true))
 }
 
+/// Reads `arpanet.group.replace`.
+pub fn replaces_members(labels: Labels<'_>) -> Result<bool> {
+    Ok(flag(labels, label::GROUP_REPLACE)? == Some(true))
+}
+
 /// Reads `arpanet.failover`.
 pub fn fails_over(labels: Labels<'_>) -> Result<Option<bool>> {
     flag(labels, label::FAILOVER)
@@ -211,6 +216,7 @@ pub(crate) fn validate(labels: Labels<'_>) -> Result<()> {
     socket_access(labels)?;
     is_disposable(labels)?;
     is_shareable(labels)?;
+    replaces_members(labels)?;
     update_timeout(labels)?;
     monitor_time(labels)?;
     restart_delay(labels)?;

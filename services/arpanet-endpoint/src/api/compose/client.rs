@@ -42,7 +42,7 @@ impl Client {
         }
     }
 
-    pub(super) const fn trace_id(self) -> Option<u128> {
+    pub(in crate::api) const fn trace_id(self) -> Option<u128> {
         match self {
             Self::Compose { trace_id } => trace_id,
             Self::Other => None,

@@ -10,6 +10,7 @@ pub(super) mod applied;
 mod client;
 pub(super) mod command;
 pub(super) mod files;
+pub(super) mod health;
 pub(super) mod hooks;
 mod runs;
 pub(super) mod view;

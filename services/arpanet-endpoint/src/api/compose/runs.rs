@@ -34,6 +34,8 @@ pub(in crate::api) struct Runs {
     pub(super) lists: Recent<(Client, String), BTreeMap<ServiceId, String>>,
     /// The errors of the runs whose command was undone while they were silent.
     pub(super) undone: Recent<Client, Error>,
+    /// The missing members that a run has not got, because no host is free. It must neither remove nor start them.
+    pub(in crate::api) skipped_members: Recent<(Client, String)>,
 }
 
 impl Default for Runs {
@@ -49,6 +51,7 @@ impl Runs {
             prepared: Recent::new(aside::MAX_AGE),
             lists: Recent::new(aside::MAX_AGE),
             undone: Recent::new(aside::MAX_AGE),
+            skipped_members: Recent::new(aside::MAX_AGE),
             connections: Mutex::default(),
             followers: Mutex::default(),
             active: Recent::new(ACTIVITY_TIME),
@@ -75,6 +78,11 @@ impl Runs {
             });
             all.entry(client).or_default().push(connection.clone());
         }
+    }
+
+    /// Whether a run has skipped the missing member with this id.
+    pub(in crate::api) fn has_skipped(&self, client: Client, id: &str) -> bool {
+        client.is_compose() && self.skipped_members.get(&(client, id.to_owned())).is_some()
     }
 
     pub(super) fn note_activity(&self, client: Client) {

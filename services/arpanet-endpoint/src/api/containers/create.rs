@@ -4,18 +4,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arpanet_core::label;
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use super::vanished;
 use crate::api::compose::command::release::warn_if_rejected;
 use crate::api::networks::ids;
 use crate::api::{Client, DockerApi, compose};
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Json, Labels, Settings, add_report};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::model::{ContainerSummary, Generation, ServiceId, policy};
-use crate::services::creation;
 use crate::services::replacement::sockets::ListListeners;
 use crate::services::revisions::recorder;
+use crate::services::{creation, vacancies};
 use crate::transport::{Parameters, Site};
 
 /// Returns the response of the engine, with the id and all warnings.
@@ -72,7 +73,11 @@ async fn create_in_turn(
     if let Some(step) = &step {
         step.add_orphans(&mut request).await?;
     }
-    let mut created = creation::create(&api.services, request, None).await?;
+    let member = ServiceId::named_group(request.labels()).map(|_| request.clone());
+    let mut created = match (creation::create(&api.services, request, None).await, member) {
+        (Err(error), Some(member)) => return skip_member(api, &member, client, error).await,
+        (result, _) => result?,
+    };
     let listeners = match predecessor.as_deref() {
         Some(id) if Generation::of(created.plan.settings.labels()).is_none() => {
             listeners_of(site, id).await
@@ -98,6 +103,28 @@ async fn create_in_turn(
         add_report(response.field_mut("Warnings"), created.plan.warnings.into());
     }
     Ok(response)
+}
+
+/// Lets a run of Compose deploy its other services, if a missing member of a group has no free host. Otherwise, returns the `error` of its creation.
+///
+/// The response has the id of the missing container, and a warning. The later lists of that run lack the member, so Compose does not start it.
+async fn skip_member(
+    api: &DockerApi,
+    request: &ContainerRequest,
+    client: Client,
+    error: Error,
+) -> Result<Value> {
+    let (inventories, name) = (&api.services.inventories, request.shown_name());
+    if client.trace_id().is_some()
+        && let Some(id) = vanished::id_of_absent(inventories, name)
+        && vacancies::lacks_host(inventories, &request.settings).await
+    {
+        let skipped = &api.commands.runs.skipped_members;
+        skipped.insert((client, id.to_string()), ());
+        let warning = format!("{name} was not created, and stays missing: {error}");
+        return Ok(json!({"Id": id, "Warnings": [warning]}));
+    }
+    Err(error)
 }
 
 /// Returns the ports at which a predecessor without data listens, given the start of its id.

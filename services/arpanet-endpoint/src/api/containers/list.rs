@@ -256,6 +256,7 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
         let missing = vanished::listed(inventories, &filters).into_iter();
         absent.extend(missing.filter(|own| !is_listed(own.name())));
     }
+    absent.retain(|own| !api.commands.runs.has_skipped(client, own.id()));
     for container in absent {
         if cluster_filters.allow(None, &container).await {
             containers.push((rank(&container), container));

@@ -79,8 +79,16 @@ async fn call_in_command(
     let is_compose = client.is_compose();
     let is_step = ["", "stop", "rename", "start"].contains(&action)
         || (is_compose && ["json", "archive", "exec"].contains(&action));
+    if is_compose && action == "exec" {
+        api.commands.end_deferral(reference, client).await;
+    }
     if is_compose && is_step {
         api.commands.check(reference, client).await?;
+    }
+    if ["", "stop", "rename", "start"].contains(&action)
+        && api.commands.runs.has_skipped(client, reference)
+    {
+        return Ok(response::done());
     }
     let nodes = || api.services.site.nodes();
     match Box::pin(call(api, reference, action, request)).await {
@@ -239,8 +247,9 @@ async fn call_live(
     }
     let response = match action {
         "json" => {
-            let shown = Container::new(present(site, engine, container, &request).await);
+            let mut shown = Container::new(present(site, engine, &container, &request).await);
             if client.is_compose() {
+                compose::health::add(&api.commands, engine, &container, &mut shown).await;
                 api.commands.note_inspection(&shown, client);
                 if shown.status() == Status::Ended || shown.has_health("unhealthy") {
                     api.commands.check_after_deploy(shown.id(), client).await?;
@@ -329,12 +338,18 @@ async fn restart(
         return rolling_restart::restart(services, engine, container, parameters).await;
     }
     let (inventories, successor) = (Arc::clone(&services.inventories), container.clone());
-    let deploy = groups::deploy(inventories, engine.node, successor, async { Ok(()) });
+    let deploy = groups::deploy(
+        inventories,
+        engine.node,
+        successor,
+        async { Ok(()) },
+        || Ok(false),
+    );
     services.site.complete(deploy).await
 }
 
 /// Returns an inspection as one engine would give it.
-async fn present(site: &Site, engine: &Engine, container: Container, request: &Request) -> Value {
+async fn present(site: &Site, engine: &Engine, container: &Container, request: &Request) -> Value {
     let mut json = container.json.clone();
     if container.has_health("starting")
         && container.is_placed()
@@ -345,7 +360,7 @@ async fn present(site: &Site, engine: &Engine, container: Container, request: &R
     if container.place() == Place::Next {
         json["Name"] = format!("/{}", container.replica()).into();
     }
-    PortDisplay::new(site).add_to_inspected(engine.node, &container, &mut json);
+    PortDisplay::new(site).add_to_inspected(engine.node, container, &mut json);
     original::restore_inspected(engine, &mut json, &request.headers).await;
     ids::translate_container(site, &mut json);
     translate_inspected(engine, &mut json).await;

@@ -3,7 +3,7 @@
 
 use super::list::is_selected;
 use super::lost;
-use crate::docker::Container;
+use crate::docker::{Container, ContainerIdBuf};
 use crate::error::{Error, Result};
 use crate::inventory::{Deferred, Inventories, LostContainer};
 use crate::model::{AnyContainer, ContainerSummary, RunState, Vanished};
@@ -35,6 +35,23 @@ fn all(inventories: &Inventories, with_stopped: bool) -> Vec<Vanished> {
     let names = Vec::from_iter(reports.iter().map(|report| &report.container.name));
     missing.retain(|replica| !names.contains(&&replica.container.name));
     [reports, missing].concat()
+}
+
+/// Returns the id under which clients see a replica that is missing, or is lost and replaceable.
+pub(super) fn id_of_absent(inventories: &Inventories, replica: &str) -> Option<ContainerIdBuf> {
+    let nodes = inventories.site.nodes();
+    let unreachable = nodes.iter().filter(|node| node.engine.is_none());
+    let lost = unreachable.flat_map(|node| inventories.lost_on(node));
+    let lost = lost
+        .filter(LostContainer::is_replaceable)
+        .map(|lost| lost.summary);
+    let missing = all(inventories, false)
+        .into_iter()
+        .map(|gone| gone.container);
+    let mut absent = missing.chain(lost);
+    absent
+        .find(|known| known.name == replica)
+        .map(|known| known.id)
 }
 
 pub(super) fn listed(inventories: &Inventories, filters: &Filters) -> Vec<Container> {

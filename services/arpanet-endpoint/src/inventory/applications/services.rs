@@ -7,10 +7,11 @@ use arpanet_core::application::{
     ApplicationService, Cause, Deploy, DeployKind, DeployState, Replica, ServingState,
 };
 
+use crate::docker::labels;
 use crate::inventory::snapshot::Snapshot;
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, DesiredStates, Generation, Order, Place, Project,
-    StoredRevision, Transfer,
+    StoredRevision, Transfer, policy,
 };
 
 /// A container of a service, with the condition that it would have without a deploy.
@@ -43,6 +44,12 @@ pub(super) fn describe(
         let originals = Vec::from_iter(all.filter(|known| !known.workload().is_derived()));
         service.is_applied =
             !originals.is_empty() && originals.iter().all(|known| known.labels().is_applied());
+        if let Some(latest) = originals.iter().max_by_key(|known| known.placed_at()) {
+            let membership = latest.labels().membership().unwrap_or_default();
+            let group = membership.split_once(labels::GROUP_MARK);
+            service.group = group.map(|(_, name)| name.to_owned());
+            service.group_replace = policy::replaces_members(latest.labels()) == Ok(true);
+        }
         let serving = entries.iter().filter(|entry| entry.container.is_serving());
         service.copy_failure =
             (serving.clone()).find_map(|own| own.container.copy_failure().cloned());

@@ -14,14 +14,14 @@ use crate::inventory::{Inventories, LostContainer};
 use crate::model::{
     AnyContainer, ContainerSummary, EngineInfo, Generation, Member, Order, Place, policy,
 };
-use crate::services::Services;
 use crate::services::homes::Forwarding;
 use crate::services::reconciler::{Duty, Wake};
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::sidecars;
 use crate::services::successor::Successor;
+use crate::services::{Services, vacancies};
 use crate::transport::store::{self, Stored};
-use crate::transport::{Node, Nodes, Site};
+use crate::transport::{ClusterLock, Node, Nodes, Site};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A host that has shut down, or has not returned from a power cut of all hosts, gets this multiple of the grace period.
@@ -196,6 +196,12 @@ async fn take_over(services: &Services, lost: &ContainerSummary) -> Result<bool>
     };
     if !site.cluster.has_quorum() {
         return Err(Error::unavailable("this node has lost its majority"));
+    }
+    // Two members can have the same deputy.
+    let mut _placement = None;
+    if let Some(group) = lost.labels().membership() {
+        _placement = Some(site.lock(ClusterLock::Placement(group.to_owned())).await?);
+        vacancies::check_is_free(&services.inventories, group, site.local.node).await?;
     }
     let earlier = members.iter().map(|member| member.generation);
     let generation = Generation::after(earlier, Order::Failover);

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::transfer::{BeginTransfer, Started};
-use super::{survey, written_files};
+use super::{members, survey, written_files};
 use crate::decisions::fit::Host;
 use crate::decisions::moves::{Move, MoveCandidate, Planner};
 use crate::docker::{ContainerId, ContainerIdBuf, PENDING_SUFFIX};
@@ -19,6 +19,7 @@ use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Generation, Order, Place};
 use crate::services::recipe::Arrival;
 use crate::services::replacement::driver::Driver;
+use crate::services::replacement::groups::{self, Standing};
 use crate::services::replacement::{readiness, sidecars};
 use crate::services::successor::Receive;
 use crate::services::{Services, homes};
@@ -28,6 +29,7 @@ use crate::transport::{ClusterLock, Engine, RETRY_INTERVAL, Site, peer_requests}
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 const ENGINE_START_TIME: Duration = Duration::from_secs(20);
 const HOOK_WARNING: &str = "loses the effects of its post_start hook";
+const HANDOVER_NOTE: &str = "; it was the leader, and has handed over by a restart";
 
 peer_requests! {
     /// Copies the images of a container without data to a `node`, and returns the request for its successor there.
@@ -120,10 +122,14 @@ pub(crate) async fn move_containers(
         MoveGoal::Rebalance => planner.rebalance(),
         _ => planner.relocate(target, is_selected),
     }
-    let mut jobs = Vec::new();
+    let (mut jobs, mut staying) = (Vec::new(), Vec::new());
     for planned in &planner.moves {
         for movable in &planned.party {
             let _ = events.send(describe(planned, movable));
+            let stays = planned.to.is_err() && evacuated.is_some() && !request.dry_run;
+            if stays && movable.is_running && movable.demands.membership.is_some() {
+                staying.push((movable.id.clone(), describe(planned, movable)));
+            }
         }
         jobs.extend(Job::new(planned).filter(|_| !request.dry_run));
     }
@@ -135,11 +141,29 @@ pub(crate) async fn move_containers(
     }
     let inventories = Arc::clone(inventories);
     site.spawn(async move {
-        for job in jobs.iter().take_while(|_| !events.is_closed()) {
+        while !jobs.is_empty() && !events.is_closed() {
+            let standby = jobs
+                .iter()
+                .position(|job| !job.has_leader(&inventories.site));
+            let job = jobs.remove(standby.unwrap_or_default());
             // Each job checks its containers again, so the plan can outlast the loss of the lock.
             let _ = lease.renew(&inventories.site).await;
             job.run(&inventories, &events, target.is_none().then(Vec::new))
                 .await;
+        }
+        for (id, mut event) in staying {
+            if events.is_closed() {
+                break;
+            }
+            match Box::pin(members::prepare_stay(&inventories, &id)).await {
+                Ok(false) => continue,
+                Ok(true) => event.detail.get_or_insert_default().push_str(HANDOVER_NOTE),
+                Err(error) => {
+                    event.state = MoveState::Failed;
+                    (event.detail, event.hint) = (Some(error.message), error.hint);
+                }
+            }
+            let _ = events.send(event);
         }
     });
     Ok(receiver)
@@ -262,6 +286,15 @@ impl Job {
         })
     }
 
+    fn ids(&self) -> Vec<ContainerIdBuf> {
+        Vec::from_iter(self.party.iter().map(|(movable, _)| movable.id.clone()))
+    }
+
+    fn has_leader(&self, site: &Site) -> bool {
+        let ids = self.ids();
+        groups::standing(site, |known| ids.contains(&known.id)) == Standing::Leading
+    }
+
     /// Plans the move for a node that is not among those that have turned out to be `full`. Volumes are measured before their move.
     async fn plan_again(&self, inventories: &Inventories, full: &[NodeAddr]) -> Option<Self> {
         let mut hosts = survey::take(inventories, false).await.ok()?;
@@ -299,10 +332,14 @@ impl Job {
             let detail = format!("{copied} of {} MiB", mebibytes(self.bytes));
             report(first_plan, MoveState::Copying, Some(detail), None);
         };
-        let result = match self.party.iter().any(|(movable, _)| movable.has_volumes) {
-            true => self.transfer(&inventories.site, progress).await,
-            false => self.replace(inventories, &first.id).await,
+        let in_turn = async {
+            let _turns = members::take_turns(inventories, &self.ids(), self.to).await?;
+            match self.party.iter().any(|(movable, _)| movable.has_volumes) {
+                true => self.transfer(&inventories.site, progress).await,
+                false => self.replace(inventories, &first.id).await,
+            }
         };
+        let result = in_turn.await;
         if let Some(full) = full
             .as_mut()
             .filter(|_| result.as_ref().is_err_and(Error::is_disk_full))
@@ -353,8 +390,7 @@ impl Job {
     async fn transfer(&self, site: &Site, progress: impl FnMut(u64)) -> Result<()> {
         let [source, target] = &self.engines(site)?;
         let (from, to) = (&source.name, &target.name);
-        let ids = Vec::from_iter(self.party.iter().map(|(movable, _)| movable.id.clone()));
-        let begin = BeginTransfer::with(target.node, ids);
+        let begin = BeginTransfer::with(target.node, self.ids());
         let started: Started = match source.follow(begin, progress).await {
             Err(error) if error.is_unavailable() => {
                 let hint = format!(

@@ -11,7 +11,7 @@ use crate::decisions::fit::{Host, LACKS_REDIRECTS};
 use crate::decisions::moves::MoveCandidate;
 use crate::decisions::placed::PlacedContainer;
 use crate::decisions::placement::Candidate;
-use crate::docker::ContainerIdBuf;
+use crate::docker::{ContainerIdBuf, labels};
 use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
 use crate::services::recipe::ListMoveCandidates;
@@ -48,6 +48,8 @@ pub(super) async fn take(inventories: &Inventories, with_volumes: bool) -> Resul
         }
         for movable in &mut host.move_candidates {
             movable.demands.architecture = nodes.architecture(host.candidate.address).to_owned();
+            let is_member = labels::is_named_group(&movable.group);
+            movable.demands.membership = is_member.then(|| movable.group.clone());
         }
     }
     Ok(hosts)

@@ -1,4 +1,4 @@
-//! Replaces the members of a group one at a time, so that a replicated store keeps its majority.
+//! Stops the members of a group one at a time, and the leader last. A replicated store then keeps its majority, and changes its leader once.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,9 +15,16 @@ use crate::docker::{Container, ContainerId, ContainerName, ContainerNameBuf};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Member, Order, Place};
-use crate::transport::{ClusterLock, Lease, RETRY_INTERVAL};
+use crate::transport::{ClusterLock, Lease, Node, Nodes, RETRY_INTERVAL, Site};
+
+/// The time in which the requests arrive that a client sends for all members at once.
+pub(crate) const ARRIVAL_TIME: Duration = Duration::from_secs(1);
+/// The time in which ready members elect a leader, even if they must wait for the end of its lease.
+const ELECTION_TIME: Duration = Duration::from_secs(30);
 
 /// Works like [`driver::deploy`]. For a member of a group, it also waits for its turn, and until it is ready.
+///
+/// The member takes no turn while `is_deferred` returns true. An error of that function ends the deploy.
 ///
 /// # Errors
 /// Those of the deploy, and a conflict if it stops first while another member is not ready. The other members then keep their version.
@@ -26,19 +33,21 @@ pub(crate) async fn deploy(
     node: NodeAddr,
     successor: Container,
     precondition: impl Future<Output = Verdict>,
+    is_deferred: impl Fn() -> Result<bool>,
 ) -> Result<()> {
     let Some(group) = successor.labels().membership() else {
         let members = driver::deploy(&inventories, node, &successor, precondition).await?;
         check_no_crash(&inventories, &successor, &members).await?;
         return watch_on_data(&inventories, &successor, &members).await;
     };
-    let _turn = (inventories.site.lock(ClusterLock::Group(group.to_owned()))).await?;
+    // The next member must not get its turn before the cleanup after a failure.
+    let mut _turn = None;
     let replace = async {
         let order = successor.generation().unwrap_or_default().order;
-        if order.stops_first() {
-            let is_own = |known: &ContainerSummary| known.replica() == successor.replica();
-            wait_for_others(&inventories, group, is_own).await?;
-        }
+        let is_own = |known: &ContainerSummary| known.replica() == successor.replica();
+        // A successor that starts first keeps the number of ready members, but not the leader.
+        let needs_others = order.stops_first() || successor.labels().led_group().is_some();
+        _turn = Some(wait_for_turn(&inventories, group, is_own, needs_others, is_deferred).await?);
         let members = driver::deploy(&inventories, node, &successor, precondition).await?;
         let deployed = members.iter().find(|member| member.key == successor.key());
         if let Some(member) = deployed.filter(|_| order == Order::DeployOnData) {
@@ -91,6 +100,57 @@ async fn watch_on_data(
     watched.map_err(|crash| Error::conflict(crash.description).with_hint(monitor::DATA_HINT))
 }
 
+/// The state of a member, in the order in which members take their turns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Standing {
+    /// It is missing, stopped or broken. The others wait for it.
+    Down,
+    Serving,
+    /// Each stop of a leader interrupts the writes, so it should be the last one.
+    Leading,
+}
+
+/// Returns the highest standing of the containers for which `is_own` is true.
+pub(crate) fn standing(site: &Site, is_own: impl Fn(&ContainerSummary) -> bool) -> Standing {
+    let nodes = site.nodes();
+    let serving = nodes
+        .containers()
+        .filter(|known| is_own(known) && serves(known));
+    let of_container = |known: &ContainerSummary| {
+        let group = known.labels().led_group().map(|id| site.cluster.group(id));
+        match group.as_ref().and_then(|group| group.leader()) {
+            Some(leader) if leader.key == known.key().as_str() => Standing::Leading,
+            _ => Standing::Serving,
+        }
+    };
+    serving.map(of_container).max().unwrap_or(Standing::Down)
+}
+
+fn serves(known: &ContainerSummary) -> bool {
+    known.is_serving() && known.state().is_running()
+}
+
+fn responds(node: &Node) -> bool {
+    node.engine.is_some() && node.is(EngineInfo::responds)
+}
+
+/// Whether a container of this node has the name of its member, and passes its checks.
+pub(crate) fn is_ready(node: &Node, known: &ContainerSummary) -> bool {
+    responds(node) && known.is_serving() && known.state() == ServingState::Running
+}
+
+/// Returns the containers of a group with their nodes, except for those that count as removed.
+pub(crate) fn members<'a>(
+    inventories: &Inventories,
+    nodes: &'a Nodes,
+    group: &str,
+) -> Vec<(&'a Node, &'a ContainerSummary)> {
+    let removals = inventories.removals();
+    let all = nodes.containers_with_nodes();
+    all.filter(|(_, known)| known.labels().membership() == Some(group) && !removals.covers(*known))
+        .collect()
+}
+
 /// Returns when the caller may stop the members for which `is_own` is true. Returns `None` if none of them serves, because members that start
 /// for the first time can need each other to become ready.
 ///
@@ -101,53 +161,100 @@ pub(crate) async fn take_turn(
     group: &str,
     is_own: impl Fn(&ContainerSummary) -> bool,
 ) -> Result<Option<Lease>> {
-    if find_serving(inventories, &is_own).is_none() {
+    if standing(&inventories.site, &is_own) == Standing::Down {
         return Ok(None);
     }
-    let turn = inventories
-        .site
-        .lock(ClusterLock::Group(group.to_owned()))
-        .await?;
-    wait_for_others(inventories, group, is_own).await?;
-    Ok(Some(turn))
+    let turn = wait_for_turn(inventories, group, &is_own, true, || Ok(false));
+    turn.await.map(Some)
 }
 
-fn find_serving(
+/// Same as [`take_turn`], for one container that might be in no group.
+pub(crate) async fn take_turn_of(
     inventories: &Inventories,
-    is_own: impl Fn(&ContainerSummary) -> bool,
-) -> Option<ContainerNameBuf> {
-    let nodes = inventories.site.nodes();
-    let mut own = nodes.containers().filter(|known| is_own(known));
-    Some(
-        own.find(|known| known.is_serving() && known.state().is_running())?
-            .name
-            .clone(),
-    )
+    container: &Container,
+) -> Result<Option<Lease>> {
+    match container.labels().membership() {
+        Some(group) => take_turn(inventories, group, |known| known.id == container.id()).await,
+        None => Ok(None),
+    }
 }
 
-async fn wait_for_others(
+/// A leader gives its first turn up, and queues again behind the members whose requests have arrived meanwhile.
+async fn wait_for_turn(
+    inventories: &Inventories,
+    group: &str,
+    is_own: impl Fn(&ContainerSummary) -> bool,
+    needs_others: bool,
+    is_deferred: impl Fn() -> Result<bool>,
+) -> Result<Lease> {
+    let (site, mut has_yielded) = (&*inventories.site, false);
+    loop {
+        while is_deferred()? {
+            sleep(RETRY_INTERVAL).await;
+        }
+        let turn = site.lock(ClusterLock::Group(group.to_owned())).await?;
+        if needs_others {
+            wait_for_others(inventories, group, &is_own).await?;
+        }
+        // The leader can have changed during these waits.
+        let must_yield = !has_yielded && standing(site, &is_own) == Standing::Leading;
+        if !must_yield && !is_deferred()? {
+            return Ok(turn);
+        }
+        has_yielded |= must_yield;
+        drop(turn);
+        sleep(ARRIVAL_TIME).await;
+    }
+}
+
+/// Waits until the other members are ready, and have elected a leader. The caller has the turn.
+///
+/// # Errors
+/// A conflict if another member is not ready. A group without one leader is no error, because a deploy must be able to correct its check.
+pub(crate) async fn wait_for_others(
     inventories: &Inventories,
     group: &str,
     is_own: impl Fn(&ContainerSummary) -> bool,
 ) -> Result<()> {
-    let since = Instant::now();
-    while let Some(own) = find_serving(inventories, &is_own)
-        && let Some(Absence {
-            name,
-            reason,
-            patience,
-        }) = find_absent(inventories, group, &is_own)
-    {
-        if since.elapsed() >= patience {
-            let message = format!("{own} keeps its version, because {name} of its group {reason}");
-            let hint = format!(
-                "deploy or start {name} first; or stop {own}, which is then replaced regardless"
-            );
-            return Err(Error::conflict(message).with_hint(hint));
+    let (since, mut last_absence) = (Instant::now(), Instant::now());
+    while let Some(own) = find_serving(&inventories.site, &is_own) {
+        if let Some(absence) = find_absent(inventories, group, &is_own) {
+            if since.elapsed() >= absence.patience {
+                let Absence { name, reason, .. } = absence;
+                let message =
+                    format!("{own} must keep running, because {name} of its group {reason}");
+                let hint = format!(
+                    "start or repair {name} first; or stop {own} yourself, which skips this check"
+                );
+                return Err(Error::conflict(message).with_hint(hint));
+            }
+            last_absence = Instant::now();
+        } else if last_absence.elapsed() >= ELECTION_TIME || !is_electing(inventories, group) {
+            break;
         }
         sleep(RETRY_INTERVAL).await;
     }
     Ok(())
+}
+
+fn find_serving(
+    site: &Site,
+    is_own: impl Fn(&ContainerSummary) -> bool,
+) -> Option<ContainerNameBuf> {
+    let nodes = site.nodes();
+    let own = nodes
+        .containers()
+        .find(|known| is_own(known) && serves(known));
+    own.map(|known| known.name.clone())
+}
+
+/// Whether all serving members have a leader check, and do not have exactly one leader.
+fn is_electing(inventories: &Inventories, group: &str) -> bool {
+    let (site, nodes) = (&inventories.site, inventories.site.nodes());
+    let all = members(inventories, &nodes, group);
+    let mut serving = all.iter().filter(|(_, known)| serves(known));
+    serving.all(|(_, known)| known.labels().led_group().is_some())
+        && site.cluster.group(group).leader().is_none()
 }
 
 /// A member that should serve, and is not ready.
@@ -159,44 +266,55 @@ struct Absence {
     patience: Duration,
 }
 
+/// Skips the members that have no container, because they might lack a host for a long time.
 fn find_absent(
     inventories: &Inventories,
     group: &str,
     is_own: impl Fn(&ContainerSummary) -> bool,
 ) -> Option<Absence> {
     let (nodes, removals) = (inventories.site.nodes(), inventories.removals());
-    for node in nodes.iter() {
-        let responds = node.engine.is_some() && node.is(EngineInfo::responds);
-        let members = node
-            .containers()
-            .filter(|known| known.labels().membership() == Some(group));
-        for known in members.filter(|known| known.place() == Place::Current && !is_own(known)) {
-            let (condition, name) = (known.condition(), known.name.clone());
-            let (reason, patience) = match condition.state {
-                _ if removals.covers(known) || removals.stops(known) => continue,
-                ServingState::Stopped => continue,
-                _ if !responds => (
-                    format!("is on {}, which {}", node.name, node.absence()),
-                    MemberState::RESTART_TIME,
-                ),
-                ServingState::Running => continue,
-                ServingState::Starting => (
-                    "has not become ready".to_owned(),
-                    readiness::DEFAULT_TIMEOUT,
-                ),
-                _ => (
-                    condition
-                        .reason
-                        .unwrap_or_else(|| "has not been started".to_owned()),
-                    MemberState::RESTART_TIME,
-                ),
-            };
-            return Some(Absence {
-                name,
-                reason,
-                patience,
-            });
+    let all = members(inventories, &nodes, group);
+    for &(node, known) in all.iter().filter(|(_, known)| !is_own(known)) {
+        let mut of_replica = all
+            .iter()
+            .filter(|(_, other)| other.replica() == known.replica());
+        // A removed host can have returned with an earlier container of the member.
+        if of_replica
+            .clone()
+            .any(|(node, other)| is_ready(node, other))
+            || removals.stops(known)
+        {
+            continue;
         }
+        let (condition, short_wait) = (known.condition(), MemberState::RESTART_TIME);
+        let (reason, patience) = match (known.place(), condition.state) {
+            // The node that has had the turn for this deploy can have died.
+            (Place::Old, _) if of_replica.all(|(_, other)| other.place() != Place::Current) => {
+                ("is being replaced".to_owned(), readiness::DEFAULT_TIMEOUT)
+            }
+            (Place::Temporary | Place::Next | Place::Old | Place::Failed, _) => continue,
+            (_, ServingState::Stopped) if known.labels().led_group().is_none() => continue,
+            _ if !responds(node) => {
+                let reason = format!("is on {}, which {}", node.name, node.absence());
+                (reason, short_wait)
+            }
+            (_, ServingState::Stopped) => ("is stopped".to_owned(), short_wait),
+            (_, ServingState::Starting) => (
+                "has not become ready".to_owned(),
+                readiness::DEFAULT_TIMEOUT,
+            ),
+            _ => {
+                let reason = condition
+                    .reason
+                    .unwrap_or_else(|| "has not been started".to_owned());
+                (reason, short_wait)
+            }
+        };
+        return Some(Absence {
+            name: known.replica().to_owned(),
+            reason,
+            patience,
+        });
     }
     None
 }

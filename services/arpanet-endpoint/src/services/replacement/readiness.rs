@@ -47,6 +47,16 @@ peer_requests! {
     POST "replacement/verify" since BASE: Verify(container: ContainerIdBuf, listeners: BTreeSet<u16>, former: Vec<AppAddr>, is_compared: bool) -> Result<(), String>;
     /// Returns whether a container has passed its health check in a deploy. Its engine runs that check much later.
     POST "replacement/ready" since BASE: IsMarkedReady(container: ContainerIdBuf) -> bool;
+    /// Returns the result of the label `arpanet.check` of a running container, or `None` if that has no effect.
+    GET "replacement/check" since OPERATIONS: GetCheckResult(container: ContainerIdBuf) -> Option<ContainerHealth>;
+}
+
+/// Handles [`GetCheckResult`].
+pub(crate) async fn check_result(site: &Site, id: &ContainerId) -> Result<Option<ContainerHealth>> {
+    let container = site.local.inspect(id).await?;
+    let name: ContainerName = container.name().parse()?;
+    let result = site.cluster.plumbing().check_result(&name);
+    Ok(result.filter(|_| site.gives_address(&container)))
 }
 
 /// Sends [`Verify`] for a started container without a running predecessor. The inner error ends with the last lines of its log.

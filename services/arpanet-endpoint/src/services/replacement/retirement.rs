@@ -78,7 +78,9 @@ async fn drain_and_stop(inventories: &Arc<Inventories>, id: &ContainerId) -> Res
         site.spawn(async move { spares::keep_inspected(&shared, container).await });
     }
     let grace = container.settings().stop_timeout().unwrap_or(DEFAULT_GRACE);
-    if container.status() == Status::Running && container.place() == Place::Old {
+    // No other member can lead before a leader has stopped, and the clients of a database never leave.
+    let is_drained = container.labels().led_group().is_none();
+    if container.status() == Status::Running && container.place() == Place::Old && is_drained {
         if site.gives_address(&container) {
             wait_for_handover(site, container.name()).await;
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use arpanet_core::application::ServingState;
 use tokio::time::{Instant, sleep};
 
+use super::groups;
 use crate::docker::{Container, ContainerId, ContainerIdBuf};
 use crate::error::{Error, Fault, Result};
 use crate::model::{AnyContainer, ContainerSummary, Place, RunState};
@@ -62,6 +63,7 @@ pub(crate) async fn restart(
     if works && !others.iter().all(|other| is_working(&nodes, &other.id)) {
         sleep(HEAD_START).await;
     }
+    let _group_turn = groups::take_turn_of(inventories, container).await?;
     let _turn = site.mutex(LocalLock::Restart(&peers)).lock_owned().await;
     let mut queue = vec![(engine.clone(), container.id().to_owned())];
     if let Some(failure) = services.failed_restarts.get(&peers).flatten() {

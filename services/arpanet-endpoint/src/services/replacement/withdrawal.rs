@@ -212,10 +212,13 @@ impl<'a> Withdrawal<'a> {
     }
 
     /// The last container of a service has only its open requests to finish. One with data is usually a database, whose clients never leave.
+    ///
+    /// The same holds for a member with a leader check, whose peers take its clients only after its stop.
     fn needs_drain(&self, sockets: &Sockets) -> bool {
         let (container, ports) = (self.container, self.container.labels().public_ports());
         let has_ports = !ports.ingress.is_empty() || ports.published.is_some();
         match self.has_peers {
+            _ if container.labels().led_group().is_some() => false,
             true => {
                 has_ports || !sockets.listening.is_empty() || container.routing_version().is_some()
             }

@@ -110,13 +110,25 @@ fn keeps_its_majority(compose: Compose, with_failures: bool) {
     }
 
     let count = writes(&project).len();
-    lab.arpanet2("node1", "drain node3 --move --volumes");
-    assert!(!writes(&project)[count..].contains(&"failed".to_owned()));
-    assert_eq!(members_by_host(&project)[2], 0);
-    assert_contains(
-        &lab.arpanet2("node1", "status"),
-        &["warning: store-", "of the group etcd share node"],
+    let drain = lab.arpanet2(
+        "node1",
+        "drain node3 --move --volumes --may-stay etcd,writer",
     );
+    assert_contains(
+        &drain,
+        &["has another member of the group etcd", "is drained"],
+    );
+    assert!(!writes(&project)[count..].contains(&"failed".to_owned()));
+    assert_eq!(members_by_host(&project), [1; 3]);
+    lab.arpanet2("node1", "undrain node3");
+
+    // Without a free host, the other members can still be deployed.
+    lab.cut("node3");
+    wait_for_success(|| lab.try_arpanet2("node1", "forget node3 --yes"));
+    let output = project.run("node1", "docker compose up -d 2>&1");
+    assert_contains(&output, &["was not created, and stays missing"]);
+    assert!(!output.contains("Started"), "{output}");
+    assert_eq!(members_by_host(&project)[..2], [1; 2]);
 }
 
 #[arpanet_live::needs(docker, current-docker, conda)]

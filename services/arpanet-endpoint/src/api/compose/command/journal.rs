@@ -206,6 +206,10 @@ pub(super) struct Journal {
     /// The deploys that are under way, each with its service, by the keys of their containers.
     pub(super) deploys: BTreeMap<ContainerKeyBuf, (String, Progress)>,
     pub(super) first_deploy: Option<Instant>,
+    /// The run of Compose that has requested the last start. It will also start all other containers that it has created.
+    pub(super) starting_run: Option<Caller>,
+    /// Whether the client needs a [deferred](super::deferral) member to run before it continues.
+    pub(super) defers_nothing: bool,
     /// The keys of the sidecars that have become ready.
     pub(super) verified: BTreeSet<ContainerKeyBuf>,
     /// The started containers with URLs whose ports nothing has checked yet.

@@ -82,6 +82,7 @@ pub(in crate::api) async fn start(
         return started;
     }
     command.journal.lock().note_start(container);
+    command.journal.lock().starting_run = client.trace_id().map(|_| step.caller.clone());
     let mut change = Change::Made;
     if container.place() != Place::Next {
         change = match Box::pin(live.start(&former, parameters)).await {
@@ -106,6 +107,7 @@ pub(in crate::api) async fn start(
         command.adopt_dependents(container).await;
         Box::pin(command.deploy(engine, container)).await?;
     }
+    command.wait_for_group(container).await;
     command.wait_if_last().await?;
     Box::pin(command.confirm_ports()).await?;
     Box::pin(command.confirm_routes()).await?;
@@ -267,15 +269,18 @@ impl Command {
             Arc::clone(self).run_deploy(engine.clone(), container.clone(), waits_for_sidecars);
         let task = Box::pin(task).map(|result| sender.send(result));
         inventories.site.spawn(task);
+        let arrival = Instant::now();
         loop {
             let is_due = waits_for_sidecars || since.elapsed() >= PATIENCE;
             let is_in_the_way =
                 |journal: &Journal| journal.is_in_the_way(&self.nodes(), container.labels());
-            if is_due
-                && is_in_the_way(&self.journal.lock())
-                && (waits_for_sidecars || start_early(inventories, engine, container).await)
-                && let Some((_, progress)) = self.journal.lock().deploys.get_mut(key)
-            {
+            let is_deferred =
+                arrival.elapsed() >= groups::ARRIVAL_TIME && self.awaits_client(container);
+            let must_detach = is_deferred
+                || (is_due
+                    && is_in_the_way(&self.journal.lock())
+                    && (waits_for_sidecars || start_early(inventories, engine, container).await));
+            if must_detach && let Some((_, progress)) = self.journal.lock().deploys.get_mut(key) {
                 *progress = Progress::Detached;
                 return Ok(());
             }
@@ -300,7 +305,15 @@ impl Command {
                     }
                 };
                 let inventories = Arc::clone(&self.inventories);
-                groups::deploy(inventories, engine.node, container.clone(), precondition).await
+                let (successor, is_deferred) = (container.clone(), || self.is_deferred(&container));
+                groups::deploy(
+                    inventories,
+                    engine.node,
+                    successor,
+                    precondition,
+                    is_deferred,
+                )
+                .await
             }
             _ => workloads::complete(&engine, container.id()).await,
         };

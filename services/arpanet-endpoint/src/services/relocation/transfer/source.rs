@@ -13,6 +13,7 @@ use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Disk, Transfer};
 use crate::services::recipe::{Arrival, Recipe};
+use crate::services::relocation::members;
 use crate::services::removals::STUCK_TIME;
 use crate::services::{Services, spares, start};
 use crate::transport::store::{self, Stored};
@@ -249,6 +250,8 @@ impl Departure {
         let transfer = self.shipment.transfer.clone();
         self.open(&services.inventories).await?;
         self.protect(services, target).await?;
+        let ids = Vec::from_iter(self.recipes().iter().map(|recipe| recipe.id.clone()));
+        members::check_again(&services.inventories, &ids, target.node).await?;
         tracing::info!(volumes = ?transfer.volumes, node = %target.name, "stops containers, and moves their volumes");
         for Recipe { id, .. } in self.recipes().into_iter().rev() {
             engine.unless_removed(id, engine.stop(id).await).await?;

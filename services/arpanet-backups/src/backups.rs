@@ -80,7 +80,7 @@ impl NodeBackups {
     async fn call_near_data(&self, name: &str, call: fn(String) -> Call) -> Result<()> {
         let data = self.0.host.data().await?;
         repository_path(name)?;
-        let subjects = data.subjects().into_iter().filter(|it| it.name == name);
+        let subjects = (self.0.subjects(&data).into_iter()).filter(|it| it.name == name);
         let node = subjects
             .map(|it| it.holder.node)
             .find(|node| is_up(&data, *node));

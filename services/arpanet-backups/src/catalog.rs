@@ -223,6 +223,9 @@ pub(crate) struct Holder {
     /// The number of failures since the last backup.
     #[serde(default)]
     pub(crate) failures: u32,
+    /// For a group with a leader check, the member that has the data on this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) member: Option<String>,
 }
 
 impl Holder {
@@ -238,6 +241,7 @@ impl Holder {
             is_untrusted: false,
             failure: None,
             failures: 0,
+            member: None,
         }
     }
 

@@ -24,7 +24,7 @@ pub(crate) struct Vote {
 }
 
 /// The permission for the next step.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Signal {
     /// The [moment](crate::catalog::Snapshot::moment) of the backups that the step makes.
     pub(crate) moment: u64,
@@ -32,6 +32,12 @@ pub(crate) struct Signal {
     pub(crate) repeats: bool,
     /// Whether the participants undo their work instead.
     pub(crate) aborts: bool,
+    /// In a restore, the members whose present data is backed up under the name of their group.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) leaders: Vec<String>,
+    /// In a restore, the members whose present data needs no backup, because their leader has it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) standbys: Vec<String>,
 }
 
 /// The side of the coordinator. Dropping it makes the next step of each participant fail.
@@ -81,11 +87,11 @@ impl<'a> Group<'a> {
 
     /// Lets the participants take a step, and returns the votes of those that continue.
     pub(crate) async fn step_with(&mut self, signal: Signal) -> Vec<Vote> {
-        let (data, mut steps) = (self.data, Vec::new());
+        let (data, signal, mut steps) = (self.data, &signal, Vec::new());
         for (node, mut stream) in std::mem::take(&mut self.waiting) {
             steps.push(async move {
                 // A participant that has failed meanwhile has sent its error.
-                let _ = peers::send(&mut stream, &signal).await;
+                let _ = peers::send(&mut stream, signal).await;
                 let reply = peers::receive_from(data, node, &mut stream).await;
                 (node, stream, reply)
             });

@@ -62,6 +62,7 @@ impl Holder {
     /// Takes over the facts of a container.
     pub(crate) fn describe(&mut self, subject: &Subject, source: &Source) {
         self.data.clone_from(&subject.holder);
+        self.member = subject.is_group().then(|| subject.replica.clone());
         self.set_parts(&source.parts);
         let schedule = subject.schedule.map(|schedule| schedule.to_string());
         self.schedule = schedule.or(subject.has_label.then(|| "off".to_owned()));
@@ -130,19 +131,37 @@ impl Context {
         data: &DataAccess,
         name: &str,
     ) -> Result<Option<(Source, Option<Lineage>)>> {
-        let _holding = self.holding.lock().await;
-        let mut subjects = data.subjects().into_iter();
-        let subject = subjects.find(|it| it.name == name && it.holder.node == self.node);
-        let Some((subject, source)) = subject.zip(data.source(name).await?) else {
+        match self.local_subject(data, name) {
+            Some(subject) => self.observe_subject(data, &subject).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Same as [`observe`](Self::observe), for a known container.
+    ///
+    /// A standby joins the lineage of its leader, so that it continues that when it leads. Only a leader begins a lineage.
+    pub(crate) async fn observe_subject(
+        &self,
+        data: &DataAccess,
+        subject: &Subject,
+    ) -> Result<Option<(Source, Option<Lineage>)>> {
+        let (_holding, name) = (self.holding.lock().await, &*subject.name);
+        let Some(source) = data.source(&subject.replica).await? else {
             return Ok(None);
         };
         let describe = |catalog: &Catalog| {
             let own = catalog.holder_on(name, self.node);
             let own = own.filter(|own| own.data.joined == subject.holder.joined);
-            let lineage = find_lineage(catalog, &subject, &source).cloned();
+            let leader = catalog.holder(name).filter(|latest| {
+                subject.is_standby() && subject.leader.is_some() && latest.member == subject.leader
+            });
+            let lineage = leader.map(|leader| &leader.lineage);
+            let lineage = (lineage.or_else(|| find_lineage(catalog, subject, &source))).cloned();
             if own.is_some_and(|own| own.data.restoring.is_some()) {
                 return own.cloned();
-            } else if lineage.is_none() && !subject.has_run && !source.has_run() {
+            } else if lineage.is_none()
+                && (subject.is_standby() || !(subject.has_run || source.has_run()))
+            {
                 return None;
             }
             let lineage = lineage.unwrap_or_else(|| Lineage {
@@ -153,16 +172,30 @@ impl Context {
             let earlier = own.filter(|own| own.lineage == lineage).cloned();
             let mut holder =
                 earlier.unwrap_or_else(|| Holder::new(subject.holder.clone(), lineage));
-            holder.describe(&subject, &source);
+            holder.describe(subject, &source);
+            if leader.is_some() {
+                (holder.failure, holder.failures) = (None, 0);
+            }
             Some(holder)
         };
-        let mut holder = describe(&self.catalog());
-        if holder.is_some() && holder.as_ref() != self.catalog().holder(name) {
+        let catalog = self.catalog();
+        let mut holder = describe(&catalog);
+        let published = if subject.is_standby() {
+            catalog.holder_on(name, self.node)
+        } else {
+            catalog.holder(name)
+        };
+        if holder.is_some() && holder.as_ref() != published {
             // A node that has been away does not know the present holder.
             self.secrets.sync().await;
             holder = describe(&self.catalog());
-            if let Some(holder) = &holder {
-                self.put_holder(name, holder.clone()).await?;
+            match &holder {
+                Some(holder) if subject.is_standby() => {
+                    let key = Holder::secret_key(name, self.node);
+                    self.secrets.put(&key, holder).await?;
+                }
+                Some(holder) => self.put_holder(name, holder.clone()).await?,
+                None => {}
             }
         }
         Ok(Some((source, holder.map(|holder| holder.lineage))))
@@ -182,7 +215,7 @@ pub(crate) fn local_subjects(context: &Context, all: &[Subject]) -> Vec<Subject>
 /// Keeps the holders of this node up to date.
 #[derive(Debug, Default)]
 pub(crate) struct Follower {
-    /// The [runs](Subject::run) of the containers at their last observation, by their names.
+    /// The [runs](Subject::run) of the containers at their last observation, by their replicas. That of a standby includes its leader.
     runs: BTreeMap<String, String>,
 }
 
@@ -190,26 +223,32 @@ impl Follower {
     pub(crate) async fn pass(&mut self, context: &Context, data: &DataAccess) {
         let (catalog, all) = (context.catalog(), data.subjects());
         let earlier = std::mem::take(&mut self.runs);
-        for Subject {
-            name,
-            run,
-            schedule,
-            ..
-        } in local_subjects(context, &all)
-        {
-            let holder = catalog.holder(&name);
-            let is_known = earlier.get(&name) == Some(&run)
-                && holder.is_some_and(|holder| holder.data.node == context.node);
-            if (schedule.is_some() || holder.is_some())
-                && (is_known || context.observe(data, &name).await.is_ok())
+        for subject in local_subjects(context, &all) {
+            let subject = subject.for_group();
+            let (name, mut run) = (&subject.name, subject.run.clone());
+            let holder = catalog.holder(name);
+            if subject.is_standby() {
+                let latest = holder.map(|holder| (&holder.member, &holder.lineage.id));
+                run += &format!(" {:?} {latest:?}", subject.leader);
+            }
+            let is_known = earlier.get(&subject.replica) == Some(&run)
+                && (subject.is_standby()
+                    || holder.is_some_and(|holder| holder.data.node == context.node));
+            if (subject.schedule.is_some() || holder.is_some())
+                && (is_known || context.observe(data, name).await.is_ok())
             {
-                self.runs.insert(name, run);
+                self.runs.insert(subject.replica, run);
             }
         }
         for name in catalog.holders.keys() {
-            let is_here =
-                |subject: &Subject| subject.name == *name && subject.holder.node == context.node;
-            let Some(own) = catalog.holder_on(name, context.node).map(|it| &it.data) else {
+            let is_here = |subject: &Subject| {
+                subject.holder.node == context.node
+                    && (subject.name == *name || subject.for_group().name == *name)
+            };
+            let Some(Holder {
+                data: own, member, ..
+            }) = catalog.holder_on(name, context.node)
+            else {
                 continue;
             };
             if own.is_gone
@@ -219,13 +258,16 @@ impl Follower {
             {
                 continue;
             }
+            let has_left_group = (all.iter()).any(|subject| {
+                Some(&subject.name) == member.as_ref() && subject.for_group().name != *name
+            });
             let is_removed = if own.volumes.is_empty() {
                 data.expectation(name) == Expectation::Nothing
             } else {
                 !own.volumes.iter().any(|volume| data.has_volume(volume))
             };
             // A node that has just joined again does not know its volumes yet.
-            if is_removed && crate::context::is_up(data, context.node) {
+            if (is_removed || has_left_group) && crate::context::is_up(data, context.node) {
                 let remove = |holder: &mut Holder| holder.data.is_gone |= holder.data == *own;
                 let _ = context.change_holder(name, context.node, remove).await;
             }

@@ -16,6 +16,9 @@ pub(crate) struct Manifest {
     pub(crate) used_bytes: u64,
     /// The files have the ids of the host's users, which differ from those of containers with `userns-remap`.
     pub(crate) user_mapping: String,
+    /// Whether the files are those of one member of a group with a leader check.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_of_member: bool,
 }
 
 /// The start of the directories of named volumes.

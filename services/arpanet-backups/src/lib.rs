@@ -9,6 +9,7 @@ mod decisions;
 mod group;
 mod holders;
 mod layout;
+mod leaders;
 mod migration;
 mod peers;
 mod restic;

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::backup::{BackupsStatus, ServiceBackups};
-use arpanet_endpoint::data::DataAccess;
+use arpanet_endpoint::data::{DataAccess, Subject};
 
 use crate::context::Context;
 use crate::decisions::schedule::Situation;
 
 pub(crate) fn describe(context: &Context, data: &DataAccess) -> BackupsStatus {
-    let (catalog, subjects, members) = (context.catalog(), data.subjects(), data.members());
+    let (catalog, subjects, members) = (context.catalog(), context.subjects(data), data.members());
     let scheduled = subjects.iter().filter(|subject| subject.schedule.is_some());
     let known = catalog.repositories.keys().chain(catalog.holders.keys());
     let names = BTreeSet::from_iter(known.chain(scheduled.map(|subject| &subject.name)));
@@ -23,7 +23,9 @@ pub(crate) fn describe(context: &Context, data: &DataAccess) -> BackupsStatus {
         service.name.clone_from(name);
         service.node = holder
             .map(|it| it.data.node)
-            .or(subject.map(|it| it.holder.node));
+            .or(subject.map(|it| it.holder.node))
+            // The data of a group is on several nodes.
+            .filter(|_| !subject.is_some_and(Subject::is_group));
         service.schedule = subject
             .and_then(|subject| subject.schedule)
             .map(|schedule| schedule.to_string());

@@ -181,7 +181,7 @@ fn next_attempt(context: &Context, data: &DataAccess, subject: &Subject) -> Opti
         time = context.now();
     }
     if time <= context.now() {
-        for other in backup::with_same_moment(data, subject) {
+        for other in backup::with_same_moment(context, data, subject) {
             let holder = catalog.holder(&other.name);
             time = time.max(
                 holder
@@ -200,7 +200,8 @@ async fn keep_schedule(context: &Arc<Context>) {
         let Ok(data) = context.host.data().await else {
             continue;
         };
-        let subjects = local_subjects(context, &data.subjects());
+        let mut subjects = local_subjects(context, &context.subjects(&data));
+        subjects.retain(|subject| !subject.is_standby());
         if subjects
             .iter()
             .any(|it| context.catalog().holder(&it.name).is_some())

@@ -176,7 +176,11 @@ pub(super) fn restored(first: &Restored, request: &RestoreRequest) -> String {
         let name = printable(&restored.service);
         let mut lines = vec![format!("restored {}", describe_restore(restored))];
         if let Some(backup) = &restored.previous {
-            lines.push(format!("backup {} has the earlier data", backup.id));
+            let mut id = backup.id.clone();
+            if backup.service != restored.service {
+                id += &format!(" of {}", printable(&backup.service));
+            }
+            lines.push(format!("backup {id} has the earlier data"));
         }
         if restored.is_started {
             lines.push(format!("{name} is started"));

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use arpanet_core::backup::Backup;
 use arpanet_core::{Error, ErrorKind, Result, label};
-use arpanet_endpoint::data::{DataAccess, FrozenCopy, Part, Source, ToolMount};
+use arpanet_endpoint::data::{DataAccess, FrozenCopy, Part, Source, Subject, ToolMount};
 
 use super::destination::Destination;
 use crate::catalog::{Lineage, Reason, Snapshot};
 use crate::context::{Context, conflict};
 use crate::decisions::schedule;
 use crate::layout::{self, Manifest};
+use crate::leaders::check_leads;
 use crate::restic::{self, BACKUP, code, local_failure, stored_snapshot};
 
 /// Returns a script that runs a label's command, and fails if any part of that does. Debian's `sh` lacks `pipefail`, but its images have bash.
@@ -39,6 +40,9 @@ pub(super) fn interrupted(name: &str) -> Error {
 
 pub(crate) struct Job {
     pub(crate) name: String,
+    /// See [`Subject::replica`].
+    pub(crate) replica: String,
+    is_of_member: bool,
     pub(super) source: Source,
     pub(super) destination: Destination,
     /// The fields that the finished snapshot gets.
@@ -53,11 +57,12 @@ impl Job {
     pub(crate) async fn open(
         context: &Arc<Context>,
         data: &DataAccess,
-        name: &str,
+        subject: &Subject,
         mut reason: Reason,
         is_shared: bool,
     ) -> Result<Self> {
-        let observed = context.observe(data, name).await?;
+        let name = &*subject.name;
+        let observed = context.observe_subject(data, subject).await?;
         let (mut source, lineage) = observed.ok_or_else(|| interrupted(name))?;
         let (container, history) = (source.container(), context.history(data, name));
         if reason == Reason::Schedule {
@@ -86,6 +91,8 @@ impl Job {
         });
         Ok(Self {
             name: name.to_owned(),
+            replica: subject.replica.clone(),
+            is_of_member: subject.has_leader_check,
             destination: Destination::open(context, data, name).await?,
             facts: Snapshot {
                 lineage: lineage.id,
@@ -100,6 +107,13 @@ impl Job {
             error: None,
             source,
         })
+    }
+
+    /// Fails if it backs a group up, and its container no longer leads that.
+    pub(super) fn check_still_leads(&self) -> Result<()> {
+        let session = &self.destination.session;
+        let subject = session.context.local_subject(&session.data, &self.name);
+        subject.as_ref().map_or(Ok(()), check_leads)
     }
 
     /// Whether it still needs a copy of its files.
@@ -159,6 +173,7 @@ impl Job {
                 "start it, or remove its label arpanet.backup",
             ));
         }
+        self.check_still_leads()?;
         let arguments = [&BACKUP[..], &["--stdin", "--stdin-filename", layout::DUMP]].concat();
         let (_tool, reader) = session.start(&arguments, &[]).await?;
         let script = shell_script(self.source.policy.dump.as_deref().unwrap_or_default());
@@ -187,6 +202,7 @@ impl Job {
         let mut mounts = vec![ToolMount::new(&path, layout::MANIFEST, false)];
         let mut manifest = Manifest {
             user_mapping: session.data.user_mapping().await?,
+            is_of_member: self.is_of_member,
             ..Manifest::default()
         };
         for part in parts {

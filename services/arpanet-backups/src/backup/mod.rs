@@ -24,6 +24,7 @@ use crate::catalog::{Reason, project_of};
 use crate::context::{Context, error, is_up, node_name};
 use crate::decisions::selection;
 use crate::group::{Group, Signal};
+use crate::leaders;
 use crate::peers::{self, Call, Failure};
 
 /// The number of pauses after which a backup fails, because further linked files keep changing.
@@ -60,9 +61,16 @@ pub(crate) async fn create(
     data: &DataAccess,
     name: &str,
 ) -> Result<Backup> {
-    let mut subjects = data.subjects();
-    let known = BTreeSet::from_iter(subjects.iter().map(|subject| subject.name.clone()));
-    let names = selection::services(name, &known);
+    let all = context.subjects(data);
+    let known = BTreeSet::from_iter(all.iter().map(|subject| subject.name.clone()));
+    // No restore could use the backup of a single member.
+    let member = (data.subjects().into_iter()).find(|subject| subject.name == name);
+    let group = member.and_then(|member| member.group);
+    let mut names = leaders::members(&all, group.as_deref().unwrap_or(name));
+    if names.is_empty() {
+        names = selection::services(name, &known);
+    }
+    let mut subjects = all.clone();
     subjects.retain(|subject| names.contains(&&*subject.name));
     if subjects.iter().any(|subject| subject.has_label) {
         subjects.retain(|subject| subject.has_label);
@@ -95,13 +103,18 @@ pub(crate) async fn create(
 }
 
 /// Returns a service, and the reachable ones of its project that have the same schedule.
-pub(crate) fn with_same_moment(data: &DataAccess, due: &Subject) -> Vec<Subject> {
-    let (mut subjects, project) = (data.subjects(), project_of(&due.name));
+pub(crate) fn with_same_moment(
+    context: &Context,
+    data: &DataAccess,
+    due: &Subject,
+) -> Vec<Subject> {
+    let (mut subjects, project) = (context.subjects(data), project_of(&due.name));
     subjects.retain(|other| {
         let is_related = !project.is_empty() && project_of(&other.name) == project;
-        (is_related || other.name == due.name)
+        (is_related || other.name == due.name || other.shares_group_with(due))
             && other.schedule == due.schedule
             && other.has_run
+            && !other.is_standby()
             && is_up(data, other.holder.node)
     });
     subjects
@@ -114,7 +127,7 @@ pub(crate) async fn follow_schedule(
     due: &Subject,
     is_due: &(dyn Fn() -> bool + Sync),
 ) -> Result<()> {
-    let subjects = with_same_moment(data, due);
+    let subjects = with_same_moment(context, data, due);
     let results = coordinate(context, data, &subjects, Some(is_due)).await;
     results.map(drop)
 }

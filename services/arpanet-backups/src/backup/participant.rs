@@ -12,6 +12,7 @@ use super::job::{self, Job, interrupted, keeps_changing, parts_of};
 use super::{Order, Results};
 use crate::context::{Context, error};
 use crate::group::{Participant, Vote};
+use crate::leaders::check_leads;
 use crate::peers::{self, Failure, Stream};
 
 /// A pass that takes longer is repeated before the pause, because much has changed meanwhile.
@@ -38,7 +39,13 @@ pub(crate) async fn take_part(
     }
     let (mut jobs, mut results, mut copy) = (Vec::new(), Results::new(), None);
     for (name, reason) in order.services {
-        match Job::open(context, data, &name, reason, order.is_shared).await {
+        let open = async {
+            let subject = context.local_subject(data, &name);
+            let subject = subject.ok_or_else(|| interrupted(&name))?;
+            check_leads(&subject)?;
+            Job::open(context, data, &subject, reason, order.is_shared).await
+        };
+        match open.await {
             Ok(job) => jobs.push(job),
             Err(error) => _ = results.insert(name, Err((&error).into())),
         }
@@ -171,15 +178,19 @@ async fn copy_files(
     }
 }
 
-/// Fails each job whose service has got other data since the start of the backup.
+/// Fails each job whose service has got other data, or whose group has got another leader, since the start of the backup.
 async fn check_unchanged(data: &DataAccess, jobs: &mut [Job]) -> Result<()> {
     for job in jobs {
         if job.error.is_none() {
-            let present = data.source(&job.name).await?;
+            let present = data.source(&job.replica).await?;
             let present = present.map(|source| source.parts).unwrap_or_default();
             let is_present = |part: &Part| present.iter().any(|it| it.identity == part.identity);
             if !job.source.parts.iter().all(is_present) {
                 job.fail(interrupted(&job.name));
+            } else if job.copies_files()
+                && let Err(error) = job.check_still_leads()
+            {
+                job.fail(error);
             }
         }
     }

@@ -29,7 +29,9 @@ impl Situation<'_> {
     fn due(self) -> Option<u64> {
         let (subject, holder) = (self.subject, self.history.holder.as_ref()?);
         let schedule = subject.schedule.filter(|_| subject.has_run)?;
-        if holder.data.node != subject.holder.node || holder.data.restoring.is_some() {
+        // The backup of a group without a leader becomes overdue.
+        let has_data = holder.data.node == subject.holder.node || subject.is_standby();
+        if !has_data || holder.data.restoring.is_some() {
             return None;
         }
         let start = holder.lineage.began.max(subject.created);
@@ -44,7 +46,7 @@ impl Situation<'_> {
             Some(latest) => {
                 let next = schedule.next_after(latest.snapshot.time);
                 let is_local = latest.repository.place.node() == Some(subject.holder.node);
-                if is_local && self.has_other_place {
+                if is_local && self.has_other_place && !subject.is_group() {
                     next.min(start + delay)
                 } else {
                     next
@@ -93,7 +95,9 @@ pub(crate) fn keeps_failing(history: &History) -> bool {
 /// Returns the node that has the latest backup, if it also gets the next one. A change of that node costs a full copy.
 pub(crate) fn settled_node(history: &History, local: NodeAddr) -> Option<NodeAddr> {
     let node = history.backups.first()?.repository.place.node()?;
-    (node != local && !keeps_failing(history)).then_some(node)
+    // The other members of a group have its data, too.
+    let is_group = (history.holder.as_ref()).is_some_and(|holder| holder.member.is_some());
+    ((node != local || is_group) && !keeps_failing(history)).then_some(node)
 }
 
 /// Returns the time before which a new database cannot make its dump. The other services of its moment wait for that.

@@ -12,7 +12,7 @@ use crate::catalog::{History, Reason, Stored};
 use crate::context::{Context, conflict, error, is_up, no_backups};
 use crate::decisions::selection::{self, Doubt};
 use crate::peers::{self, Call};
-use crate::upkeep;
+use crate::{leaders, upkeep};
 
 /// The number of backups that an error offers.
 const MAX_OFFERS: usize = 5;
@@ -171,10 +171,14 @@ async fn histories(
     request: &RestoreRequest,
 ) -> Result<BTreeMap<String, History>> {
     context.secrets.sync().await;
-    let (subjects, mut all) = (data.subjects(), BTreeMap::new());
+    let (subjects, mut all) = (context.subjects(data), BTreeMap::new());
     let mut known = BTreeSet::from_iter(context.catalog().repositories.keys().cloned());
     known.extend(subjects.iter().map(|subject| subject.name.clone()));
-    let names = selection::services(&request.service, &known);
+    let mut names = leaders::members(&subjects, &request.service);
+    // A member can have the name of its group.
+    if names.is_empty() || (request.volume.is_some() && known.contains(&request.service)) {
+        names = selection::services(&request.service, &known);
+    }
     let is_project = names != [&request.service];
     let own = Vec::from_iter(subjects.iter().filter(|it| names.contains(&&*it.name)));
     let has_labels = own.iter().any(|subject| subject.has_label);
@@ -188,6 +192,7 @@ async fn histories(
         };
         let is_skipped = match subject {
             Some(subject) => has_labels && !subject.has_label,
+            None if context.led_group_of(data, name).is_some() => true,
             None => !own.is_empty() && is_removed(),
         };
         if is_project && is_skipped {
@@ -214,7 +219,14 @@ async fn histories(
         }
     }
     if all.is_empty() {
-        return Err(no_backups(&request.service));
+        let (name, error) = (&request.service, no_backups(&request.service));
+        let group = context.led_group_of(data, name);
+        return Err(match group.filter(|group| group != name) {
+            Some(group) => error.with_hint(format!(
+                "it is a member of a group; arpanet2 backups restore {group} replaces the data of all members"
+            )),
+            None => error,
+        });
     }
     Ok(all)
 }

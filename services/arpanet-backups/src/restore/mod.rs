@@ -7,6 +7,7 @@
 
 mod choice;
 mod dump;
+mod members;
 mod participant;
 mod plan;
 mod recovery;
@@ -42,6 +43,12 @@ struct Item {
     starts: bool,
     /// Whether its volumes on file servers keep their content, because they were not lost with the host.
     keeps_shared: bool,
+    /// The group with a leader check whose members all get this backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    group: Option<String>,
+    /// The volumes that another member fills. Members can share those on a file server.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    filled_volumes: Vec<String>,
 }
 
 /// The part of one node in a restore.
@@ -70,7 +77,9 @@ fn target_of(from: &str, request: &RestoreRequest, data: &DataAccess) -> Result<
         return Ok(from.to_owned());
     };
     let subjects = data.subjects();
-    let exists = |name: &str| subjects.iter().any(|subject| subject.name == name);
+    let exists = |name: &str| {
+        (subjects.iter()).any(|subject| subject.name == name || subject.for_group().name == name)
+    };
     let is_single = from == request.service;
     let name = match from.split_once('/') {
         Some((_, service))
@@ -111,6 +120,17 @@ fn target_of(from: &str, request: &RestoreRequest, data: &DataAccess) -> Result<
     Ok(name)
 }
 
+/// Whether commands have stopped a service, or all members of a group.
+fn is_stopped(data: &DataAccess, name: &str) -> bool {
+    let mut replicas = data.subjects();
+    replicas.retain(|subject| subject.for_group().name == name);
+    let is_stopped = |name: &str| data.expectation(name) == Expectation::Stopped;
+    if replicas.is_empty() {
+        return is_stopped(name);
+    }
+    replicas.iter().all(|subject| is_stopped(&subject.name))
+}
+
 /// Handles [`Call::Restore`].
 pub(crate) async fn run(
     context: &Arc<Context>,
@@ -132,13 +152,24 @@ pub(crate) async fn run(
         items.push(Item {
             holder: context.history(data, from).holder,
             // The restore of a project leaves stopped services as they are.
-            starts: *from == request.service || data.expectation(&name) != Expectation::Stopped,
+            starts: *from == request.service || !is_stopped(data, &name),
             keeps_shared: false,
+            group: None,
+            filled_volumes: Vec::new(),
             name,
             backup,
         });
     }
+    if request.volume.is_none() {
+        items = members::expand(context, data, &items)?;
+    }
+    let groups = members::running_groups(data, &items);
     let mut results = carry_out(context, data, items, request, true).await?;
+    if !request.dry_run {
+        for group in groups {
+            members::wait_for_leader(data, &group).await?;
+        }
+    }
     let mut first = results.remove(0);
     first.further = results;
     Ok(first)
@@ -332,7 +363,8 @@ pub(crate) async fn coordinate(
     orders: Vec<(NodeAddr, Order)>,
 ) -> Result<Vec<Restored>> {
     let items = orders.iter().flat_map(|(_, order)| &order.items);
-    let names = Vec::from_iter(items.map(|item| item.name.clone()));
+    let names = items.flat_map(|item| [Some(item.name.clone()), item.group.clone()]);
+    let names = Vec::from_iter(names.flatten());
     let is_dry_run = orders.iter().any(|(_, order)| order.request.dry_run);
     let calls = orders
         .into_iter()
@@ -355,7 +387,7 @@ pub(crate) async fn coordinate(
             data.lock(staged.into_iter().map(|vote| vote.locks).collect())
                 .await?,
         );
-        group.step().await;
+        group.step_with(members::stop_signal(context, data)).await;
         group.check()?;
         let moment = context.next_moment(data, Vec::from_iter(names.iter().map(String::as_str)));
         group.step_at(moment).await;

@@ -13,7 +13,7 @@ use super::{Order, dump};
 use crate::backup::{Job, back_up_stopped};
 use crate::catalog::Reason;
 use crate::context::{Context, conflict, node_name};
-use crate::group::{Participant, Vote};
+use crate::group::{Participant, Signal, Vote};
 use crate::peers::Stream;
 
 /// Handles [`Call::Replace`](crate::peers::Call::Replace).
@@ -41,8 +41,8 @@ pub(crate) async fn take_part(
         restore.group.meet().await?;
         restore.plan().await?;
         let stage = stage.insert(data.stage(&restore.order.id, &restore.parts()).await?);
-        restore.fetch(stage).await?;
-        restore.replace(stage).await
+        let signal = restore.fetch(stage).await?;
+        restore.replace(stage, &signal).await
     };
     let mut result = steps.await;
     if let Some(stage) = stage {
@@ -142,8 +142,8 @@ impl Restore<'_> {
             .map(drop)
     }
 
-    /// Fills the stage while the services run.
-    async fn fetch(&mut self, stage: &mut Stage) -> Result<()> {
+    /// Fills the stage while the services run, and returns the signal to stop them.
+    async fn fetch(&mut self, stage: &mut Stage) -> Result<Signal> {
         for index in 0..self.plans.len() {
             let plan = &mut self.plans[index];
             plan.check_room(stage).await?;
@@ -159,6 +159,9 @@ impl Restore<'_> {
             } else {
                 plan.fetch_parts(stage).await?;
             }
+            if self.plans[index].item.group.is_some() {
+                stage.mark(&self.plans[index].parts).await?;
+            }
         }
         let locks = self.data.lock_names(&self.parts()).await?;
         self.group
@@ -167,7 +170,6 @@ impl Restore<'_> {
                 ..Vote::default()
             })
             .await
-            .map(drop)
     }
 
     fn note(&self) -> Note {
@@ -206,18 +208,27 @@ impl Restore<'_> {
         }
     }
 
-    async fn replace(&mut self, stage: &mut Stage) -> Result<()> {
+    async fn replace(&mut self, stage: &mut Stage, signal: &Signal) -> Result<()> {
         let (context, data, parts) = (self.context, self.data, self.parts());
         // The repositories of the present data open before the services stop, because that can fail.
         let (mut jobs, mut sources) = (Vec::new(), Vec::new());
         let not_saved = |error: Error| error.context("the present data could not be backed up");
         for plan in &self.plans {
-            let (source, has_data) = read_again(data, plan).await?;
-            if has_data {
+            let (name, (source, has_data)) = (&plan.item.name, read_again(data, plan).await?);
+            if plan.item.group.is_some() {
+                // The member's own holder keeps it from starting during the restore.
+                context.observe(data, name).await?;
+            }
+            if has_data && !signal.standbys.contains(name) {
+                let subject = context.local_subject(data, name);
+                let mut subject = subject.ok_or_else(|| has_changed(name))?;
+                if signal.leaders.contains(name) {
+                    subject = subject.for_group();
+                }
                 let job = Job::open(
                     context,
                     data,
-                    &plan.item.name,
+                    &subject,
                     Reason::BeforeRestore,
                     self.order.is_shared,
                 );
@@ -230,20 +241,20 @@ impl Restore<'_> {
             .stop_users(&parts, &Vec::from_iter(&sources), note)
             .await?;
         for plan in &self.plans {
-            let has_job = jobs.iter().any(|job| job.name == plan.item.name);
-            if read_again(data, plan).await?.1 && !has_job {
+            let is_saved = jobs.iter().any(|job| job.replica == plan.item.name)
+                || signal.standbys.contains(&plan.item.name);
+            if read_again(data, plan).await?.1 && !is_saved {
                 return Err(has_changed(&plan.item.name));
             }
         }
         let moment = self.group.meet().await?.moment;
-        for backup in back_up_stopped(context, data, jobs, moment)
-            .await
-            .map_err(not_saved)?
-        {
+        let replicas = Vec::from_iter(jobs.iter().map(|job| job.replica.clone()));
+        let backups = back_up_stopped(context, data, jobs, moment).await;
+        for (backup, replica) in backups.map_err(not_saved)?.into_iter().zip(replicas) {
             for result in self
                 .results
                 .iter_mut()
-                .filter(|it| it.service == backup.service)
+                .filter(|result| result.service == replica)
             {
                 result.previous = Some(backup.clone());
             }

@@ -7,7 +7,7 @@ use arpanet_core::{Error, ErrorKind, Result, label};
 use arpanet_endpoint::data::{DataAccess, DataKind, Part, Source, Stage};
 use futures_util::future::try_join_all;
 
-use super::{Item, describe};
+use super::{Item, describe, members};
 use crate::catalog::project_of;
 use crate::context::{Context, conflict, error, node_name};
 use crate::layout::{self, Manifest};
@@ -89,11 +89,16 @@ impl Plan {
             plan.parts = vec![Part::new_volume(volume, serde_json::Value::Null)];
             return Ok(plan);
         }
+        // The node that has got the request can be of a release without leaders.
+        members::check_is_no_member(context, data, &plan.item)?;
         plan.source = data.source(&plan.item.name).await?;
         if plan.item.backup.snapshot.is_dump {
             plan.place_dump()?;
         } else {
             plan.place_files().await?;
+        }
+        for volume in plan.item.filled_volumes.clone() {
+            plan.yield_to(&[Part::new_volume(&volume, serde_json::Value::Null)]);
         }
         plan.check_apart(request).await.map(|()| plan)
     }
@@ -151,6 +156,12 @@ impl Plan {
                 "restore on a node with the setting of the original one",
             ));
         }
+        if manifest.is_of_member && self.source.is_none() {
+            let name = &self.item.name;
+            let message = format!("{name} needs the containers of all members for the restore");
+            let hint = "create them without starting them, as docker compose create does, and repeat the command";
+            return Err(conflict(message, hint));
+        }
         self.bytes = manifest.used_bytes;
         for saved in manifest.parts {
             let part = match &self.source {
@@ -171,7 +182,8 @@ impl Plan {
     /// Returns the mount that gets a part of the backup. One that was empty, or that is excluded now, needs none.
     fn mounted_part(&self, source: &Source, saved: &Part) -> Result<Option<Part>> {
         let name = &self.item.name;
-        let is_own = self.item.name == self.item.backup.repository.name;
+        let is_own =
+            self.item.name == self.item.backup.repository.name && self.item.group.is_none();
         let is_match = |part: &&Part| {
             if is_own {
                 layout::directory(part) == layout::directory(saved)
@@ -229,7 +241,15 @@ impl Plan {
     /// Fails if a restore into another service would change the original, or pass data between customers.
     async fn check_apart(&self, request: &RestoreRequest) -> Result<()> {
         let (name, from) = (&self.item.name, &self.item.backup.repository.name);
-        let Some(source) = self.source.as_ref().filter(|_| name != from) else {
+        let Session { context, data, .. } = &self.session;
+        let is_own_group = (self.item.group.as_ref()).is_some_and(|group| {
+            group == from || context.led_group_of(data, from).as_ref() == Some(group)
+        });
+        let Some(source) = self
+            .source
+            .as_ref()
+            .filter(|_| name != from && !is_own_group)
+        else {
             return Ok(());
         };
         let (holder, project) = (self.item.holder.as_ref(), project_of(from));

@@ -23,7 +23,15 @@ pub(super) async fn start(data: &DataAccess, name: &str, node: Option<NodeAddr>)
     data.start_replicas(name).await
 }
 
-fn has_no_backups(name: &str) -> Error {
+fn has_no_backups(context: &Context, data: &DataAccess, name: &str) -> Error {
+    if let Some(group) = context.led_group_of(data, name) {
+        let message =
+            format!("a backup of its group {group} would replace the data of all members");
+        let hint = format!(
+            "arpanet2 backups decline {name} lets it start empty and copy its leader; if all members are lost, run docker compose create and arpanet2 backups restore {group}"
+        );
+        return conflict(message, hint);
+    }
     let hint = format!("arpanet2 backups decline {name} lets it start with empty volumes");
     conflict("it has no backups of its data on another host", hint)
 }
@@ -58,7 +66,10 @@ impl Loss {
             else {
                 continue;
             };
-            if history.backups.is_empty() {
+            // The other members of a group have later data than its backups.
+            let is_group = (history.holder.as_ref()).is_some_and(|holder| holder.member.is_some());
+            if history.backups.is_empty() || is_group || context.led_group_of(data, name).is_some()
+            {
                 continue;
             } else if let Err(error) = choice::candidates(context, name, &history, true) {
                 loss.obstacles.insert(name.clone(), error);
@@ -100,7 +111,8 @@ impl Loss {
                 None => waiting.contains(&name) && !loss.backups.contains_key(project_of(&name)),
             };
             if has_own_data {
-                loss.obstacles.insert(name.clone(), has_no_backups(&name));
+                loss.obstacles
+                    .insert(name.clone(), has_no_backups(context, data, &name));
             }
             loss.others.insert(name);
         }
@@ -162,6 +174,8 @@ pub(crate) async fn recover(
             // They start together with the others, which they might need.
             starts: false,
             keeps_shared: true,
+            group: None,
+            filled_volumes: Vec::new(),
         };
         let items = Vec::from_iter(backups.iter().map(item));
         match carry_out(context, data, items, &RestoreRequest::new(project), false).await {
@@ -175,7 +189,7 @@ pub(crate) async fn recover(
         if waiting.contains(&name) && loss.others.contains(&name) {
             loss.obstacles
                 .entry(name.clone())
-                .or_insert_with(|| has_no_backups(&name));
+                .or_insert_with(|| has_no_backups(context, data, &name));
         } else if !name.contains('/') && data.expectation(&name) == Expectation::Nothing {
             let message = "its volumes are restored, but the cluster does not know how to run it";
             failures.insert(

@@ -119,7 +119,14 @@ async fn publish(
     let subject = subjects.find(|it| it.name == *name && it.holder.node == context.node);
     // A duplicate on another node must not keep the data incomplete.
     match subject.zip(data.source(name).await.ok().flatten()) {
-        Some((subject, source)) => holder.describe(&subject, &source),
+        Some((subject, source)) => {
+            if subject.has_leader_check && keys.is_none() {
+                let group = subject.for_group();
+                holder.describe(&group, &source);
+                context.put_holder(&group.name, holder.clone()).await?;
+            }
+            holder.describe(&subject, &source);
+        }
         None => {
             let mut parts = Vec::new();
             for part in &service.parts {

@@ -3,7 +3,8 @@
 //! The section's own directory stays, because it can be a mount point. [`clear`] and [`fill`] can each be repeated after a crash.
 
 use std::ffi::OsStr;
-use std::io;
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
 use rustix::fs::{OFlags, RenameFlags, renameat, renameat_with};
@@ -17,6 +18,8 @@ use crate::docker::labels;
 pub(super) const NEW: &str = "new";
 /// The directory that receives the earlier content.
 const OLD: &str = "old";
+/// The file by which a member of a group recognizes restored data.
+const MARKER: &str = ".arpanet-restored";
 
 /// The present and the new content of a section.
 struct Sides {
@@ -59,6 +62,25 @@ pub(super) fn reset(root: &Path, section: &Section) -> io::Result<Directory> {
     let _ = rustix::fs::fremovexattr(&new.file, "system.posix_acl_default");
     copy_label(&parent.join(name), &new.join("."));
     Ok(new)
+}
+
+/// Writes the id of a restore into new content that is a directory with entries. The owner of that directory can delete the file.
+pub(super) fn mark(root: &Path, section: &Section, id: &str) -> io::Result<()> {
+    let sides = Sides::open(root, section)?;
+    if !sides.staged.is_some_and(|status| status.is_directory()) {
+        return Ok(());
+    }
+    let content = sides.new.enter(CONTENT)?;
+    content.remove(MARKER)?;
+    if content.names()?.is_empty() {
+        return Ok(());
+    }
+    let owner = content.file.metadata()?;
+    let mut file = content.open_file(MARKER, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+    // SMB and FAT have no owners.
+    let _ = fchown(&file, Some(owner.uid()), Some(owner.gid()));
+    let _ = file.set_permissions(PermissionsExt::from_mode(0o644));
+    writeln!(file, "{id}")
 }
 
 /// Returns whether the new content has any entry. Fails if it cannot replace the section.

@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use arpanet_core::label;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -160,7 +161,7 @@ pub struct SourceLock(
 );
 
 impl DataAccess {
-    /// Returns the data of this node's container with a [name of backups](super::Subject::name), or `None` if it has no such container.
+    /// Returns the data of this node's container with a [name of backups](super::Subject::replica), or `None` if it has no such container.
     ///
     /// # Errors
     /// Those of the engine. A conflict if the container has a duplicate, or its volumes are moving.
@@ -177,7 +178,15 @@ impl DataAccess {
             return Ok(None);
         };
         start::check_unique(site, site.local.node, container.name())?;
-        let policy = BackupPolicy::of(container.labels())?;
+        let mut policy = BackupPolicy::of(container.labels())?;
+        // A change of the leader must neither end the backups of a group, nor delete those that another rule keeps.
+        match subject.group_policy {
+            Some(shared) if container.labels().is_set(label::BACKUP) => {
+                policy.retention = shared.retention;
+            }
+            Some(shared) => policy = shared,
+            None => {}
+        }
         let (mounts, mut parts) = (container.mounts(), Vec::new());
         for data in container.data() {
             let is_anonymous = data.kind == DataKind::Anonymous;

@@ -200,6 +200,21 @@ impl Stage {
         Ok(BTreeMap::from_iter(rooms).values().sum())
     }
 
+    /// Adds a file with its id to the new content of these parts, so that a program can reset the state that it keeps elsewhere.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub async fn mark(&self, parts: &[Part]) -> Result<()> {
+        let id = self.id().to_owned();
+        let mark = move |root: &Path, section: &Section| exchange::mark(root, section, &id);
+        let is_own = |section: &Section| self.belongs_to(section, parts) && !section.is_nested();
+        Ok(self
+            .work
+            .on_sections("mark", is_own, mark)
+            .await
+            .map(drop)?)
+    }
+
     pub(super) fn belongs_to(&self, section: &Section, parts: &[Part]) -> bool {
         (parts.iter()).any(|part| self.work.sections_of(part).contains(section))
     }

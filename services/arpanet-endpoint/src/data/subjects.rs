@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use arpanet_core::label;
 
 use super::DataAccess;
-use crate::model::backup::{DataHolder, Schedule, backup_name};
+use crate::model::backup::{BackupPolicy, DataHolder, Schedule, backup_name};
 use crate::model::{AnyContainer, ContainerSummary, DataKind, Place};
 use crate::transport::Node;
 
@@ -14,6 +14,14 @@ use crate::transport::Node;
 pub struct Subject {
     /// The name of its backups.
     pub name: String,
+    /// The name by which [`DataAccess::source`] finds it. That differs only if it [stands for its group](Self::for_group).
+    pub replica: String,
+    /// The name of its group, as in `shop/db`.
+    pub group: Option<String>,
+    /// Whether it has the label `arpanet.leader`.
+    pub has_leader_check: bool,
+    /// The [replica](Self::replica) that leads its group.
+    pub leader: Option<String>,
     /// Its node, and its named volumes.
     pub holder: DataHolder,
     /// `None` if it requests no regular backups.
@@ -24,12 +32,16 @@ pub struct Subject {
     pub created: u64,
     /// Whether it has been started. Its volumes are empty until then, unless it has a predecessor.
     pub has_run: bool,
+    /// Whether its container runs.
+    pub is_running: bool,
     /// Changes with each start.
     pub run: String,
     /// The name of its container.
     pub(super) container: String,
     /// The kinds of data in its backups. Those of another replica have the rest.
     pub(super) kinds: Vec<DataKind>,
+    /// With a leader check, the backup labels of the first member that has any.
+    pub(super) group_policy: Option<BackupPolicy>,
 }
 
 impl Subject {
@@ -38,19 +50,69 @@ impl Subject {
     pub fn new(name: &str, holder: DataHolder) -> Self {
         Self {
             name: name.to_owned(),
+            replica: name.to_owned(),
+            group: None,
+            has_leader_check: false,
+            leader: None,
             holder,
             schedule: None,
             has_label: false,
             created: 0,
             has_run: false,
+            is_running: false,
             run: String::new(),
             container: String::new(),
             kinds: Vec::new(),
+            group_policy: None,
         }
+    }
+
+    /// Returns it under the name of its group if it has a leader check, and else unchanged.
+    #[must_use]
+    pub fn for_group(&self) -> Self {
+        let group = self.group.as_ref().filter(|_| self.has_leader_check);
+        Self {
+            name: group.unwrap_or(&self.name).clone(),
+            ..self.clone()
+        }
+    }
+
+    /// Whether it [stands for its group](Self::for_group).
+    #[must_use]
+    pub fn is_group(&self) -> bool {
+        self.has_leader_check && self.group.as_ref() == Some(&self.name)
+    }
+
+    /// Whether it is the leader of its group.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.leader.as_ref() == Some(&self.replica)
+    }
+
+    /// Whether it stands for a group that it does not lead.
+    #[must_use]
+    pub fn is_standby(&self) -> bool {
+        self.is_group() && !self.is_leader()
+    }
+
+    /// Whether both are members of one group.
+    #[must_use]
+    pub fn shares_group_with(&self, other: &Self) -> bool {
+        self.group.is_some() && self.group == other.group
     }
 }
 
 type Candidate<'a> = (&'a Node, &'a ContainerSummary);
+
+/// Returns the name of a container's group for its backups. It gets a suffix while a service outside of the group has that name.
+fn group_name(known: &ContainerSummary, all: &[Candidate<'_>]) -> Option<String> {
+    let id = known.labels().membership()?;
+    let name = id.replace('@', "").trim_start_matches('/').to_owned();
+    let is_taken = all.iter().any(|(_, other)| {
+        other.labels().membership() != Some(id) && other.unit().to_string() == name
+    });
+    Some(if is_taken { name + ".group" } else { name })
+}
 
 impl DataAccess {
     /// Returns the containers of all members, also of those that are down.
@@ -88,7 +150,31 @@ impl DataAccess {
         }
         let volumes = known.data_of_kind(DataKind::Volume);
         let volumes = volumes.filter(|_| kinds.contains(&DataKind::Volume));
+        let led_group = known.labels().led_group();
+        let members = if led_group.is_some() { all } else { &[] };
+        let members = members.iter().map(|(_, other)| *other);
+        let members = members.filter(|other| other.labels().led_group() == led_group);
+        let labelled = (members.clone())
+            .filter(|member| member.labels().is_set(label::BACKUP))
+            .min_by_key(|member| backup_name(*member));
+        let labels = labelled.unwrap_or(known).labels();
+        // A leader that is cut off from most nodes might have been replaced.
+        let cluster = &self.services.site.cluster;
+        let leader = led_group.filter(|_| cluster.has_quorum()).and_then(|id| {
+            let key = cluster.group(id).leader()?.key.clone();
+            backup_name(
+                members
+                    .clone()
+                    .find(|member| member.key().as_str() == key)?,
+            )
+        });
         Some(Subject {
+            replica: name.clone(),
+            group: group_name(known, all),
+            has_leader_check: led_group.is_some(),
+            group_policy: labelled.and_then(|member| BackupPolicy::of(member.labels()).ok()),
+            is_running: known.is_running,
+            leader,
             holder: DataHolder {
                 node: node.address,
                 joined: node.info()?.joined,
@@ -97,8 +183,8 @@ impl DataAccess {
                 is_gone: false,
                 restoring: None,
             },
-            schedule: Schedule::of(known.labels()).ok().flatten(),
-            has_label: known.labels().is_set(label::BACKUP),
+            schedule: Schedule::of(labels).ok().flatten(),
+            has_label: labels.is_set(label::BACKUP),
             created: known.created.try_into().unwrap_or_default(),
             run: format!("{} {:?}", known.id, known.runs().started_at()),
             container: known.name.to_string(),

@@ -35,6 +35,8 @@ const STOP_SECONDS: u32 = 600;
 const MAX_COPIED_BYTES: u64 = 256 << 20;
 /// The official images of databases run the scripts in this directory on each empty volume.
 const INITIAL_SCRIPTS: &str = "/docker-entrypoint-initdb.d";
+/// An image that needs a network to start, such as one with Patroni, can start its plain database if it has this variable.
+const TRIAL_VARIABLE: &str = "ARPANET_RESTORE=1";
 /// PostgreSQL, MariaDB, MySQL and MongoDB have one of these at the top of their directories.
 const SERVER_FILES: [&str; 3] = ["PG_VERSION", "ibdata1", "WiredTiger"];
 #[rustfmt::skip]
@@ -321,6 +323,8 @@ impl Stage {
         settings.set_image(original.image_id());
         settings.json.object_mut().remove("NetworkingConfig");
         settings.json["StopTimeout"] = STOP_SECONDS.into();
+        let variables = [settings.json["Env"].items(), &[json!(TRIAL_VARIABLE)]].concat();
+        settings.json["Env"] = variables.into();
         let host = settings.json["HostConfig"].object_mut();
         host.retain(|name, _| !DROPPED_SETTINGS.contains(&name.as_str()));
         host.insert("Mounts".to_owned(), mounts.into());

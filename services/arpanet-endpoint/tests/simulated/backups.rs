@@ -90,7 +90,7 @@ impl SimulatedCluster {
         cluster
     }
 
-    async fn forget_host(&mut self, host: usize) -> RecoveryRequest {
+    pub(crate) async fn forget_host(&mut self, host: usize) -> RecoveryRequest {
         let address = self.hosts[host].address;
         self.power_off(host).await;
         self.node((host + 1) % 3).forget(address).await.unwrap();

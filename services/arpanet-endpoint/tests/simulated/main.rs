@@ -28,6 +28,7 @@ mod files;
 mod forecast;
 mod full_disks;
 mod global;
+mod group_backups;
 mod groups;
 mod hooks;
 mod image_labels;

@@ -67,14 +67,7 @@ impl Node {
             FileType::Symlink => Kind::Symlink(found.directory.read_link(found.name)?.into()),
             other => Kind::Special(other.as_raw_mode(), status.device),
         };
-        let properties = found.properties()?;
-        // No copy could have the ACL of another file, or of another mode. The next pass finds the file again.
-        if !properties.attributes.is_empty() {
-            let current = found.directory.require(found.name)?;
-            if (current.inode, current.mode) != (status.inode, status.mode) {
-                return Err(io::ErrorKind::NotFound.into());
-            }
-        }
+        let properties = consistent_properties(found)?;
         Ok(Self {
             kind,
             size: status.size,
@@ -86,6 +79,27 @@ impl Node {
     /// Whether the file has not changed, given its `changed` and its size in a later walk.
     pub(super) fn is_untouched(&self, changed: Option<i64>, size: u64) -> bool {
         changed.is_some() && (self.changed, self.size) == (changed, size)
+    }
+}
+
+/// Returns properties that a copy can have. The attributes are read by the file's name, and an ACL must match the mode.
+fn consistent_properties(found: &Found<'_>) -> io::Result<Properties> {
+    let mut status = found.status;
+    loop {
+        let properties = Found { status, ..*found }.properties();
+        if properties
+            .as_ref()
+            .is_ok_and(|own| own.attributes.is_empty())
+        {
+            return properties;
+        }
+        let current = found.directory.require(found.name)?;
+        if FileId::of(&current) != FileId::of(&status) {
+            return Err(io::ErrorKind::NotFound.into());
+        } else if current.mode == status.mode {
+            return properties;
+        }
+        status = current;
     }
 }
 

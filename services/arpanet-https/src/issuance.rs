@@ -14,7 +14,7 @@ use crate::certificate::fingerprint;
 use crate::context::{Context, View};
 use crate::order::Orders;
 use crate::proxy;
-use crate::state::{ADVICE, ATTEMPTS, DIRECTIVES, ISSUED, REFUSALS, now};
+use crate::state::{ADVICE, ATTEMPTS, DIRECTIVES, Directives, ISSUED, REFUSALS, now};
 use crate::wildcards::{Arrivals, is_wildcard, name_to_order};
 
 const DAY: u64 = 24 * 60 * 60;
@@ -122,11 +122,15 @@ async fn clean_up(context: &Context, view: &View) -> Result<()> {
             secrets.delete(&format!("{REFUSALS}{id}")).await?;
         }
     }
-    for (id, directives) in &state.directives {
+    for (id, stored) in &state.directives {
         let key = format!("{DIRECTIVES}{id}");
-        let age = now.saturating_sub(directives.used_at());
+        let Some(mut directives) = Directives::parse(stored) else {
+            continue;
+        };
+        let age = now.saturating_sub(directives.used_at);
+        directives.used_at = now;
         match (view.applications.urls.iter()).any(|url| url.directives.as_ref() == Some(id)) {
-            true if age > DAY => secrets.put(&key, &*directives.used_now().0).await?,
+            true if age > DAY => secrets.put(&key, &directives).await?,
             false if age > RETENTION => secrets.delete(&key).await?,
             _ => {}
         }

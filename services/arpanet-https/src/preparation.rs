@@ -69,7 +69,7 @@ async fn prepare(context: &Context, directives: Option<(&str, &str)>) -> Result<
         let adapted = directives::adapt(context, text).await?;
         context
             .secrets
-            .put(&format!("{DIRECTIVES}{id}"), &*adapted.0)
+            .put(&format!("{DIRECTIVES}{id}"), &adapted)
             .await?;
     }
     if context.state().account_key.is_none() {

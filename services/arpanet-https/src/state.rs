@@ -8,6 +8,7 @@ use arpanet_client::https::{HttpsError, HttpsSettings};
 use arpanet_secrets::Secrets;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use crate::certificate::{Certificate, fingerprint};
 use crate::schedule::Attempts;
@@ -56,34 +57,22 @@ pub(crate) struct Advice {
     pub(crate) next_check: u64,
 }
 
-/// Valid directives in Caddy's JSON. They can take megabytes, so all states share them with the secrets.
-#[derive(derive_more::Debug, Clone)]
-#[debug("Directives")]
-pub(crate) struct Directives(pub(crate) Arc<Value>);
+/// Valid directives in Caddy's JSON. They can take megabytes, so they borrow the text of the secrets.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Directives<'a> {
+    /// The last time at which a URL had them, to within a day.
+    #[serde(default)]
+    pub(crate) used_at: u64,
+    #[serde(borrow)]
+    pub(crate) routes: Vec<&'a RawValue>,
+    /// An object with the routes of `handle_errors`.
+    #[serde(default)]
+    pub(crate) errors: Value,
+}
 
-impl Directives {
-    /// `errors` has the routes of `handle_errors`, or is `null`.
-    pub(crate) fn new(routes: Vec<Value>, errors: Value) -> Self {
-        let mut value = serde_json::json!({"used_at": now()});
-        (value["routes"], value["errors"]) = (routes.into(), errors);
-        Self(Arc::new(value))
-    }
-
-    pub(crate) fn routes(&self) -> &[Value] {
-        self.0["routes"].as_array().map_or(&[], Vec::as_slice)
-    }
-
-    pub(crate) fn errors(&self) -> &Value {
-        &self.0["errors"]
-    }
-
-    /// Returns the last time at which a URL had them, to within a day.
-    pub(crate) fn used_at(&self) -> u64 {
-        self.0["used_at"].as_u64().unwrap_or_default()
-    }
-
-    pub(crate) fn used_now(&self) -> Self {
-        Self::new(self.routes().to_vec(), self.errors().clone())
+impl<'a> Directives<'a> {
+    pub(crate) fn parse(stored: &'a RawValue) -> Option<Self> {
+        serde_json::from_str(stored.get()).ok()
     }
 }
 
@@ -100,7 +89,9 @@ pub(crate) struct State {
     pub(crate) advice: BTreeMap<String, Advice>,
     pub(crate) own: BTreeMap<String, Certificate>,
     pub(crate) refusals: BTreeMap<String, String>,
-    pub(crate) directives: BTreeMap<String, Directives>,
+    /// The text of [`Directives`].
+    #[debug(skip)]
+    pub(crate) directives: BTreeMap<String, Arc<RawValue>>,
     pub(crate) errors: BTreeMap<String, HttpsError>,
 }
 
@@ -124,9 +115,7 @@ impl State {
             advice: secrets.list(ADVICE),
             own: certificates(OWN),
             refusals,
-            directives: (secrets.list_shared(DIRECTIVES).into_iter())
-                .map(|(id, value)| (id, Directives(value)))
-                .collect(),
+            directives: secrets.list_shared(DIRECTIVES),
             errors: secrets.list(ERRORS),
         }
     }

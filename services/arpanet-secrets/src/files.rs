@@ -8,7 +8,7 @@ use arpanet_core::NodeAddr;
 use arpanet_util::file::{create_dir_durably, remove_temporary_files, replace_file_durably};
 use arpanet_util::input::{self, MAX_STATE_BYTES};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
 /// The time of a write in milliseconds since 1970, and its node. The time exceeds that of the value which the write has replaced.
@@ -20,8 +20,10 @@ pub(crate) struct Entry {
     pub(crate) key: String,
     pub(crate) version: Version,
     /// `null` after a deletion. The entry stays, so that a node with an old disk cannot bring the value back.
+    ///
+    /// It stays text, because parsed JSON takes about twenty times as much memory.
     #[debug(skip)]
-    pub(crate) value: Arc<Value>,
+    pub(crate) value: Arc<RawValue>,
 }
 
 fn path_of(directory: &Path, key: &str) -> PathBuf {

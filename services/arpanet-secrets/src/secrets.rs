@@ -12,8 +12,9 @@ use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use rand::seq::IndexedRandom;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::time::{sleep, timeout};
@@ -103,7 +104,7 @@ impl Secrets {
         entries.sort_by_key(|entry| entry.key.len());
         Ok(entries
             .iter()
-            .flat_map(|entry| T::deserialize(&*entry.value))
+            .flat_map(|entry| serde_json::from_str(entry.value.get()))
             .collect())
     }
 
@@ -111,7 +112,7 @@ impl Secrets {
     #[must_use]
     pub fn get<T: DeserializeOwned>(&self, key: &str) -> Option<T> {
         let value = Arc::clone(&self.state.lock().entries.get(key)?.value);
-        Option::<T>::deserialize(&*value).ok()?
+        serde_json::from_str::<Option<T>>(value.get()).ok()?
     }
 
     /// Returns the values whose keys start with a prefix, by the rest of their keys.
@@ -124,12 +125,12 @@ impl Secrets {
 
     /// Same as [`list`](Self::list), without a copy of the values.
     #[must_use]
-    pub fn list_shared(&self, prefix: &str) -> BTreeMap<String, Arc<serde_json::Value>> {
+    pub fn list_shared(&self, prefix: &str) -> BTreeMap<String, Arc<RawValue>> {
         let state = self.state.lock();
         let existing = state
             .entries
             .iter()
-            .filter(|(_, entry)| !entry.value.is_null());
+            .filter(|(_, entry)| entry.value.get() != RawValue::NULL.get());
         let selected = existing.filter_map(|(key, entry)| {
             Some((
                 key.strip_prefix(prefix)?.to_owned(),
@@ -152,15 +153,19 @@ impl Secrets {
     /// # Errors
     /// [`ErrorKind::Exhausted`] if no node could store it. The change then applies, but a restart of the nodes undoes it.
     pub async fn put(&self, key: &str, value: &impl Serialize) -> Result<()> {
-        let (value, earlier) = (json!(value), self.state.lock().entries.get(key).cloned());
-        if *earlier.as_ref().map_or(&Value::Null, |entry| &entry.value) != value {
+        let value = to_json(value)?;
+        let earlier = self.state.lock().entries.get(key).cloned();
+        let earlier_value = earlier
+            .as_ref()
+            .map_or(RawValue::NULL, |entry| &entry.value);
+        if earlier_value.get() != value.get() {
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
             let now = now.as_millis() as u64;
             let time = earlier.map_or(now, |entry| now.max(entry.version.0.saturating_add(1)));
             self.merge(vec![Entry {
                 key: key.to_owned(),
                 version: (time, self.node),
-                value: Arc::new(value),
+                value,
             }]);
         } else if !self.state.lock().unsaved.contains(key) {
             return Ok(());
@@ -177,7 +182,7 @@ impl Secrets {
         self.merge(vec![Entry {
             key: key.to_owned(),
             version: (1, self.node),
-            value: Arc::new(json!(value)),
+            value: to_json(value)?,
         }]);
         self.save().await
     }
@@ -309,6 +314,12 @@ impl Secrets {
             .cloned()
             .collect()
     }
+}
+
+fn to_json(value: &impl Serialize) -> Result<Arc<RawValue>> {
+    // The serializer's message can quote a secret.
+    let invalid = |_| Error::new(ErrorKind::Internal, "a secret has no form in JSON");
+    to_raw_value(value).map(Arc::from).map_err(invalid)
 }
 
 #[cfg(test)]

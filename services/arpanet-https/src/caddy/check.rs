@@ -5,13 +5,12 @@ use std::time::Duration;
 use arpanet_client::https::HttpsSettings;
 use arpanet_core::deployment::CommandRequest;
 use arpanet_core::{Error, Result};
-use serde_json::json;
 
 use super::{config, error_of, refused_certificate};
 use crate::certificate::Certificate;
 use crate::context::Context;
 use crate::error::invalid;
-use crate::state::{State, now};
+use crate::state::State;
 use crate::{command, proxy, settings};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,14 +28,11 @@ pub(crate) async fn validate(
         settings: settings.clone(),
         ..State::default()
     };
-    let mut config = config::build(&state, &[], now());
-    config["apps"]["tls"]["certificates"]["load_pem"] = (certificates.iter())
-        .map(|it| json!({"certificate": it.chain, "key": it.key}))
-        .collect();
+    let config = config::with_certificates(&state, &[], certificates)?;
     let mut spec = proxy::base_spec(settings);
     spec.name.push_str("-check");
     let request = CommandRequest::new(&spec, ["validate", "--config", "-"]).timeout(TIMEOUT);
-    let result = command::run(context, &request, config.to_string().into(), None).await;
+    let result = command::run(context, &request, config.into(), None).await;
     let (code, output) = result.map_err(|error| proxy::explain(error, &spec))?;
     if code == 0 {
         return Ok(());

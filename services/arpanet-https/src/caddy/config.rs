@@ -6,12 +6,16 @@ use std::collections::BTreeMap;
 
 use arpanet_core::application::ServiceUrl;
 use arpanet_core::ingress::{PROXY_PORTS, RELAY_SOURCE};
+use arpanet_core::{Error, ErrorKind, Result};
+use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::ADMIN_ADDRESS;
+use super::named_route::NamedRoute;
 use super::routes::{Routes, escape, respond};
 use crate::acme::AccountKey;
+use crate::certificate::Certificate;
 use crate::state::State;
 
 pub(crate) const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
@@ -39,36 +43,83 @@ const OTHER_SPELLINGS: [&str; 9] = [
     "X_Real-IP",
 ];
 
-pub(super) fn build(state: &State, urls: &[ServiceUrl], now: u64) -> Value {
+#[derive(Serialize)]
+struct Config {
+    admin: Value,
+    apps: Apps,
+}
+
+#[derive(Serialize)]
+struct Apps {
+    http: Http,
+    tls: Value,
+}
+
+#[derive(Serialize)]
+struct Http {
+    shutdown_delay: &'static str,
+    servers: BTreeMap<&'static str, Server>,
+}
+
+#[derive(Serialize)]
+struct Server {
+    #[serde(flatten)]
+    fields: Value,
+    named_routes: BTreeMap<String, NamedRoute>,
+}
+
+/// Returns the configuration with the certificates that these URLs need.
+pub(super) fn build(state: &State, urls: &[ServiceUrl], now: u64) -> Result<String> {
     let secure_urls = urls.iter().filter(|url| url.is_secure());
     let certificates = secure_urls.filter_map(|url| state.certificate(&url.host, now));
-    let certificates = BTreeMap::from_iter(certificates.map(|it| (&it.chain, &it.key)));
-    let certificates = certificates
-        .iter()
-        .map(|(chain, key)| json!({"certificate": chain, "key": key}));
-    let mut config = json!({
-        "admin": {"listen": ADMIN_ADDRESS},
-        "apps": {
-            "http": {"shutdown_delay": "1s"},
-            "tls": {
-                "certificates": {"load_pem": Vec::from_iter(certificates)},
-                "disable_storage_clean": true,
-                // Caddy would wait 30 s for each responder that it cannot reach, before it serves any site.
-                "disable_ocsp_stapling": true,
-            },
-        },
+    let by_chain =
+        BTreeMap::from_iter(certificates.map(|certificate| (&certificate.chain, certificate)));
+    with_certificates(state, urls, &Vec::from_iter(by_chain.into_values()))
+}
+
+pub(super) fn with_certificates(
+    state: &State,
+    urls: &[ServiceUrl],
+    certificates: &[&Certificate],
+) -> Result<String> {
+    let pairs =
+        (certificates.iter()).map(|pair| json!({"certificate": pair.chain, "key": pair.key}));
+    let mut tls = json!({
+        "disable_storage_clean": true,
+        // Caddy would wait 30 s for each responder that it cannot reach, before it serves any site.
+        "disable_ocsp_stapling": true,
     });
-    // The macro `json!` would copy the routes.
-    for (name, is_secure) in [("http", false), ("https", true)] {
-        config["apps"]["http"]["servers"][name] = server(state, urls, is_secure);
-    }
+    tls["certificates"]["load_pem"] = pairs.collect();
+    let servers = [
+        ("http", server(state, urls, false)),
+        ("https", server(state, urls, true)),
+    ];
+    let http = Http {
+        shutdown_delay: "1s",
+        servers: servers.into(),
+    };
+    let mut config = Config {
+        admin: json!({"listen": ADMIN_ADDRESS}),
+        apps: Apps { http, tls },
+    };
     // Caddy applies `shutdown_delay` in a reload only if a listener ends. So each configuration has an unused one of its own.
-    let hash = hex::encode(&Sha256::digest(config.to_string())[..8]);
-    for name in ["http", "https"] {
-        let listen = &mut config["apps"]["http"]["servers"][name]["listen"];
-        push(listen, format!("unix/@caddy-{name}-{hash}").into());
+    let hash = hex::encode(&Sha256::digest(config.to_json()?)[..8]);
+    for (name, server) in &mut config.apps.http.servers {
+        push(
+            &mut server.fields["listen"],
+            format!("unix/@caddy-{name}-{hash}").into(),
+        );
     }
-    config
+    config.to_json()
+}
+
+impl Config {
+    fn to_json(&self) -> Result<String> {
+        serde_json::to_string(self).map_err(|source| {
+            Error::new(ErrorKind::Internal, "could not write Caddy's configuration")
+                .with_source(source)
+        })
+    }
 }
 
 fn push(list: &mut Value, item: Value) {
@@ -77,7 +128,7 @@ fn push(list: &mut Value, item: Value) {
     }
 }
 
-fn server(state: &State, urls: &[ServiceUrl], is_secure: bool) -> Value {
+fn server(state: &State, urls: &[ServiceUrl], is_secure: bool) -> Server {
     let mut server = json!({
         "listen": [format!(":{}", PROXY_PORTS[usize::from(is_secure)].number())],
         "protocols": ["h1", "h2c"],
@@ -108,8 +159,10 @@ fn server(state: &State, urls: &[ServiceUrl], is_secure: bool) -> Value {
     routes.extend(describe_client());
     routes.extend(list);
     server["routes"] = routes.into();
-    server["named_routes"] = named.into();
-    server
+    Server {
+        fields: server,
+        named_routes: named,
+    }
 }
 
 /// Returns the routes that keep a client from giving itself another address.
@@ -156,7 +209,8 @@ mod tests {
             url("shop", "https://x.a.test"),
             url("shop", "https://y.a.test"),
         ];
-        let config = build(&state, &urls, 0);
+        let text = build(&state, &urls, 0).unwrap();
+        let config = serde_json::from_str::<Value>(&text).unwrap();
         assert_eq!(
             config["apps"]["tls"]["certificates"]["load_pem"]
                 .as_array()
@@ -165,6 +219,6 @@ mod tests {
             1
         );
         (urls[0].service, urls[0].running, urls[0].port) = ("shop/renamed".to_owned(), 3, 8080);
-        assert_eq!(build(&state, &urls, 1), config);
+        assert_eq!(build(&state, &urls, 1).unwrap(), text);
     }
 }

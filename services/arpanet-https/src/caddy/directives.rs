@@ -8,13 +8,13 @@ use arpanet_core::deployment::CommandRequest;
 use arpanet_core::runtime::OutputStream;
 use arpanet_core::{Error, Result, label};
 use arpanet_model::model::directives::named_services;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::error_of;
 use crate::context::Context;
 use crate::error::invalid;
 use crate::proxy;
-use crate::state::Directives;
+use crate::state::now;
 
 const FILE: &str = "/Caddyfile";
 /// With port 80, Caddy would silently ignore the directive `tls`.
@@ -24,9 +24,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The only fields of the adapted server. The proxy has one server for all sites, so a service cannot set the others.
 const FIELDS: [&str; 3] = ["listen", "routes", "errors"];
 
+/// Returns the JSON of [`Directives`](crate::state::Directives).
+///
 /// # Errors
 /// [`InvalidInput`](arpanet_core::ErrorKind::InvalidInput) if Caddy refuses them, and the errors of the service API if it cannot run.
-pub(crate) async fn adapt(context: &Context, text: &str) -> Result<Directives> {
+pub(crate) async fn adapt(context: &Context, text: &str) -> Result<Value> {
     let mut spec =
         proxy::base_spec(&context.state().settings).file(FILE, format!("{SITE} {{\n{text}\n}}\n"));
     spec.name.push_str("-check");
@@ -58,7 +60,7 @@ pub(crate) async fn adapt(context: &Context, text: &str) -> Result<Directives> {
             let known = named_services(text).into_iter();
             let known = Vec::from_iter(known.map(|(name, port)| format!("{name}:{port}")));
             check_addresses(&config, &known)?;
-            select_routes(&config)
+            select_routes(config)
         }
         _ => Err(invalid(
             format!(
@@ -125,19 +127,19 @@ fn with_own_lines(error: &str) -> String {
     })
 }
 
-fn select_routes(config: &Value) -> Result<Directives> {
+fn select_routes(mut config: Value) -> Result<Value> {
     let has_only = |value: &Value, names: &[&str]| {
         (value.as_object())
             .is_some_and(|fields| fields.keys().all(|name| names.contains(&name.as_str())))
     };
     let http = &config["apps"]["http"];
     let server = &http["servers"]["srv0"];
-    let is_one_site = has_only(config, &["apps"])
+    let is_one_site = has_only(&config, &["apps"])
         && has_only(&config["apps"], &["http"])
         && has_only(http, &["servers"])
         && has_only(&http["servers"], &["srv0"])
         && has_only(server, &FIELDS)
-        && server["listen"] == serde_json::json!([SITE]);
+        && server["listen"] == json!([SITE]);
     if !is_one_site {
         return Err(invalid(
             format!(
@@ -147,26 +149,29 @@ fn select_routes(config: &Value) -> Result<Directives> {
             "remove tls, bind, log and further sites; arpanet2 https add takes your own certificate",
         ));
     }
-    let mut routes = server["routes"].as_array().cloned().unwrap_or_default();
+    let server = &mut config["apps"]["http"]["servers"]["srv0"];
+    let routes = server["routes"].as_array_mut().map(std::mem::take);
+    let mut routes = routes.unwrap_or_default();
     // Caddy makes a site with a `host` matcher terminal. Its requests would then never reach the service.
     for route in routes.iter_mut().filter_map(Value::as_object_mut) {
         route.remove("terminal");
     }
-    Ok(Directives::new(routes, server["errors"].clone()))
+    // The macro `json!` would copy the routes.
+    let mut directives = json!({"used_at": now(), "errors": server["errors"]});
+    directives["routes"] = routes.into();
+    Ok(directives)
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn accepts_only_routes() {
         let site = json!({"apps": {"http": {"servers": {"srv0": {"listen": [SITE], "routes": [{"handle": [], "terminal": true}]}}}}});
         assert_eq!(
-            select_routes(&site).unwrap().routes(),
-            [json!({"handle": []})]
+            select_routes(site.clone()).unwrap()["routes"],
+            json!([{"handle": []}])
         );
         for (path, name) in [
             ("", "logging"),
@@ -176,7 +181,7 @@ mod tests {
         ] {
             let mut config = site.clone();
             config.pointer_mut(path).unwrap()[name] = json!({});
-            assert!(select_routes(&config).is_err(), "{name}");
+            assert!(select_routes(config).is_err(), "{name}");
         }
     }
 

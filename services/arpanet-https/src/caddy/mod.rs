@@ -5,6 +5,7 @@ pub(crate) mod config;
 pub(crate) mod directives;
 mod forwarding;
 mod listeners;
+mod named_route;
 pub(crate) mod replicas;
 mod routes;
 pub(crate) mod sticky;

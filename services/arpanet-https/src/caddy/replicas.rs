@@ -192,11 +192,7 @@ impl Loader {
             context.secrets.sync().await;
         }
         let (state, applications) = (context.state(), Arc::clone(&view.applications));
-        let build = move || {
-            Ok(Bytes::from(
-                config::build(&state, &applications.urls, now()).to_string(),
-            ))
-        };
+        let build = move || config::build(&state, &applications.urls, now()).map(Bytes::from);
         let config = run_blocking(build).await?;
         let loads = replicas.into_iter().map(|(name, id)| {
             let (mut run, config) = (self.runs.remove(&id).unwrap_or_default(), config.clone());

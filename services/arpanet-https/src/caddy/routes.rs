@@ -4,9 +4,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use arpanet_core::application::ServiceUrl;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::forwarding;
+use super::named_route::NamedRoute;
 use crate::state::State;
 use crate::wildcards::{above, is_wildcard};
 
@@ -15,7 +16,7 @@ pub(super) struct Routes {
     /// The first matching route wins.
     pub(super) list: Vec<Value>,
     /// The directives of each service, which all its URLs share.
-    pub(super) named: Map<String, Value>,
+    pub(super) named: BTreeMap<String, NamedRoute>,
 }
 
 impl Routes {
@@ -81,34 +82,21 @@ impl Routes {
         let Some(id) = &url.directives else {
             return vec![forwarding::to_service(url)];
         };
-        // Directives can protect the service, so it must not be served without them.
-        let Some(directives) = state.directives.get(id) else {
-            return vec![respond(
-                503,
-                "The configuration of this URL is incomplete.\n",
-            )];
-        };
         // The same text names other services in each project.
         let name = match url.upstreams.first() {
             Some(upstream) => format!("{id} {}", upstream.address),
             None => id.clone(),
         };
-        self.named.entry(&name).or_insert_with(|| {
-            let mut route = json!({"handle": [{"handler": "subroute"}]});
-            let mut routes = directives.routes().to_vec();
-            // `forward_auth` passes the user on in headers. Some servers would read a client's `X_User` as `X-User`.
-            if routes.iter().any(|route| route.to_string().contains(r#""handle_response":"#)) {
-                routes.insert(0, json!({"handle": [{"handler": "headers", "request": {"delete": ["*_*"]}}]}));
-            }
-            route["handle"][0]["routes"] = routes.into();
-            // Without this route, an error that `handle_errors` does not answer, such as a wrong password, would continue to the service.
-            if let Some(mut routes) = directives.errors()["routes"].as_array().cloned() {
-                routes.push(json!({"handle": [{"handler": "static_response", "status_code": "{http.error.status_code}"}]}));
-                route["handle"][0]["errors"]["routes"] = routes.into();
-            }
-            forwarding::connect_upstreams(&mut route, &url.upstreams);
-            route
-        });
+        if !self.named.contains_key(&name) {
+            let stored = state.directives.get(id);
+            let route = stored.and_then(|stored| NamedRoute::new(stored, &url.upstreams));
+            // Directives can protect the service, so it must not be served without them.
+            let Some(route) = route else {
+                let text = "The configuration of this URL is incomplete.\n";
+                return vec![respond(503, text)];
+            };
+            self.named.insert(name.clone(), route);
+        }
         vec![
             json!({"handler": "invoke", "name": name}),
             forwarding::to_service(url),
@@ -170,7 +158,6 @@ pub(super) fn escape(text: &str) -> String {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::state::Directives;
 
     pub(in crate::caddy) fn url(project: &str, text: &str) -> ServiceUrl {
         let rest = text.split_once("://").unwrap().1;
@@ -240,13 +227,13 @@ pub(super) mod tests {
     #[test]
     fn all_urls_of_a_service_share_its_directives() {
         let mut state = State::default();
-        let directives = Directives::new(vec![json!({"group": "marker"})], Value::Null);
+        let directives = serde_json::from_str(r#"{"routes": [{"group": "marker"}]}"#).unwrap();
         state.directives.insert("id".to_owned(), directives);
         let mut urls = ["https://a.test", "https://b.test"].map(|text| url("shop", text));
         for url in &mut urls {
             url.directives = Some("id".to_owned());
         }
-        let config = crate::caddy::config::build(&state, &urls, 0).to_string();
+        let config = crate::caddy::config::build(&state, &urls, 0).unwrap();
         let counts = ["marker", "invoke"].map(|text| config.matches(text).count());
         assert_eq!(counts, [1, 2]);
     }

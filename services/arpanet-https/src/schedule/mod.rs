@@ -118,6 +118,9 @@ pub(crate) struct Attempts {
     retry_after: u64,
     /// The time at which the issuer would again accept [`VALIDATION_BURST`] failures.
     refilled: u64,
+    /// Whether the last order has tried both challenges. The next one then needs two validations.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    has_tried_both: bool,
     /// The addresses of the host name at the last order.
     addresses: BTreeSet<IpAddr>,
     pub(crate) error: Option<HttpsError>,
@@ -140,7 +143,8 @@ impl Attempts {
 
     /// Returns the first time at which the issuer's limits allow an order.
     fn earliest(&self) -> u64 {
-        let burst = (VALIDATION_BURST - 1) * VALIDATION_INTERVAL;
+        let needed = 1 + u64::from(self.has_tried_both);
+        let burst = (VALIDATION_BURST - needed) * VALIDATION_INTERVAL;
         self.retry_after.max(self.refilled.saturating_sub(burst))
     }
 
@@ -179,6 +183,7 @@ impl Attempts {
             }
         }
         self.running = Some((node, now));
+        self.has_tried_both = false;
     }
 
     /// Keeps other nodes from ordering for the time of a DNS challenge.
@@ -188,6 +193,7 @@ impl Attempts {
 
     /// Returns one failure for both challenges of an exact name, and counts the second one.
     pub(crate) fn combine(&mut self, mut http: Failure, dns: &Failure, now: u64) -> Failure {
+        self.has_tried_both = true;
         if dns.stage == Stage::Validation {
             self.count_failed_validation(now);
         }

@@ -51,6 +51,23 @@ fn no_pattern_of_addresses_exceeds_the_limits_of_lets_encrypt() {
 }
 
 #[test]
+fn an_order_with_both_challenges_waits_until_the_issuer_accepts_two_failures() {
+    let (mut attempts, [node, _], mut failures) = (Attempts::default(), nodes(), 0);
+    for second in (0..7_200).step_by(10) {
+        let (now, failed) = (START + second, || failure(Stage::Validation, None));
+        attempts.hurry();
+        if attempts.is_turn_of(node, &[node], now) {
+            attempts.begin(node, BTreeSet::new(), now);
+            let both = attempts.combine(failed(), &failed(), now);
+            attempts.fail(both, &Queue::default(), now);
+            failures += 2;
+        }
+        assert!(failures <= 5 + second / 720, "{failures} after {second} s");
+    }
+    assert_eq!(failures, 14);
+}
+
+#[test]
 fn honours_retry_after_also_after_a_hurry() {
     let (mut attempts, all) = (Attempts::default(), nodes());
     attempts.fail(

@@ -99,7 +99,7 @@ bench *ARGS:
     [ -n "{{ARGS}}" ] || target/release/arpanet-bench --ingress
     [ -n "{{ARGS}}" ] || target/release/arpanet-bench --relay
 
-# Compares the label arpanet.url with a Caddyfile. With `--print`, it does not change docs/performance.md. Needs root, Pebble, wrk and micromamba.
+# Compares the label arpanet.url with a Caddyfile. With `--print`, it does not change docs/performance.md. Needs root, Pebble, wrk, h2load and micromamba.
 bench-https *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench
     ARPANET_DOCKER=$(.ci/docker) ARPANET_CADDY=$(.ci/conda)/bin/caddy target/release/arpanet-bench --https {{ARGS}}

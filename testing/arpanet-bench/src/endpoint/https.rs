@@ -42,8 +42,13 @@ pub(super) fn measure(hosts: &LabHosts, caddy: &Path, rounds: u16) -> Outcome<Ve
     let mut rows = vec![
         Row::new("First URL, from `up` to a response, ms", &[first_time]),
         Row::new("Further URL, from `up` to a response, ms", &times),
-        compare(hosts, &[], rounds)?,
     ];
+    rows.extend(compare(
+        hosts,
+        &[],
+        &[Client::Http1, Client::Http2],
+        rounds,
+    )?);
     // Memory that the further URLs have freed would hide a growth, so this comes first.
     rows.extend(measure_memory(hosts, &large)?);
     let groups = Vec::from_iter(further.chunks(URLS_PER_SERVICE).enumerate());
@@ -53,7 +58,7 @@ pub(super) fn measure(hosts: &LabHosts, caddy: &Path, rounds: u16) -> Outcome<Ve
     })?;
     let title = format!("{} further URLs with their certificates, ms", further.len());
     rows.push(Row::new(title, &[all_time]));
-    rows.push(compare(hosts, &further, rounds)?);
+    rows.extend(compare(hosts, &further, &[Client::Http1], rounds)?);
     run(
         hosts,
         "for file in own many* shop; do docker compose -f ${file%.json}.json down; done",
@@ -157,8 +162,13 @@ fn measure_memory(hosts: &LabHosts, names: &[String]) -> Outcome<[Row; 2]> {
     ])
 }
 
-/// Starts the user's Caddy with [`MEASURED`] and further names, and measures both proxies.
-fn compare(hosts: &LabHosts, further: &[String], rounds: u16) -> Outcome<Row> {
+/// Starts the user's Caddy with [`MEASURED`] and further names, and measures both proxies with each client.
+fn compare(
+    hosts: &LabHosts,
+    further: &[String],
+    clients: &[Client],
+    rounds: u16,
+) -> Outcome<Vec<Row>> {
     let names = further.iter().map(String::as_str).chain([MEASURED]);
     let sites = names.map(|name| format!("{name} {{\n reverse_proxy web:8000\n}}\n"));
     let caddyfile = format!("{{\n local_certs\n}}\n{}", String::from_iter(sites));
@@ -178,25 +188,74 @@ fn compare(hosts: &LabHosts, further: &[String], rounds: u16) -> Outcome<Row> {
     let is_ready = format!("sleep 1; test $({logged}) -ge {}", 3 * count);
     retry(TIMEOUT, || run(hosts, &is_ready))?;
 
-    let mut samples = [Vec::new(), Vec::new()];
-    for _ in 0..rounds.saturating_mul(SAMPLES_PER_ROUND) {
-        for (samples, port) in samples.iter_mut().zip([443, OWN_PORT]) {
-            samples.push(requests_per_second(hosts, port)?);
+    let mut rows = Vec::new();
+    for client in clients {
+        let mut samples = [Vec::new(), Vec::new()];
+        for _ in 0..rounds.saturating_mul(SAMPLES_PER_ROUND) {
+            for (samples, port) in samples.iter_mut().zip([443, OWN_PORT]) {
+                samples.push(client.requests_per_second(hosts, port)?);
+            }
         }
+        let title = format!(
+            "Requests per second by {}, domains: {count}",
+            client.protocol()
+        );
+        rows.push(Row::new(title, &samples[0]).compared_with("own Caddyfile", median(&samples[1])));
     }
-    let title = format!("HTTPS requests per second, domains: {count}");
-    Ok(Row::new(title, &samples[0]).compared_with("own Caddyfile", median(&samples[1])))
+    Ok(rows)
 }
 
-fn requests_per_second(hosts: &LabHosts, port: u16) -> Outcome<f64> {
-    let url = format!("https://{MEASURED}:{port}/");
-    let report = hosts.run(1, &["wrk", "-t1", "-c32", "-d3s", "--timeout=5s", &url])?;
-    let has_errors = report.contains("Non-2xx") || report.contains("Socket errors");
-    let rate = report
-        .lines()
-        .find_map(|line| line.strip_prefix("Requests/sec:"));
-    match rate {
-        Some(rate) if !has_errors => Ok(rate.trim().parse()?),
-        _ => Err(Failure::new(format!("requests have failed: {report}"))),
+/// A load generator with 32 requests under way, for 3 s.
+#[derive(Clone, Copy)]
+enum Client {
+    Http1,
+    Http2,
+}
+
+impl Client {
+    const fn protocol(self) -> &'static str {
+        match self {
+            Self::Http1 => "HTTP/1.1",
+            Self::Http2 => "HTTP/2",
+        }
     }
+
+    fn requests_per_second(self, hosts: &LabHosts, port: u16) -> Outcome<f64> {
+        let url = format!("https://{MEASURED}:{port}/");
+        let (command, read_rate): (_, fn(&str) -> Option<&str>) = match self {
+            Self::Http1 => (
+                ["wrk", "-t1", "-c32", "-d3s", "--timeout=5s", &url],
+                rate_of_wrk,
+            ),
+            Self::Http2 => (["h2load", "-t1", "-c8", "-m4", "-D3", &url], rate_of_h2load),
+        };
+        let report = hosts.run(1, &command)?;
+        match read_rate(&report) {
+            Some(rate) => Ok(rate.trim().parse()?),
+            None => Err(Failure::new(format!("requests have failed: {report}"))),
+        }
+    }
+}
+
+/// Returns `None` if a request has failed.
+fn rate_of_wrk(report: &str) -> Option<&str> {
+    if report.contains("Non-2xx") || report.contains("Socket errors") {
+        return None;
+    }
+    report
+        .lines()
+        .find_map(|line| line.strip_prefix("Requests/sec:"))
+}
+
+/// Returns `None` if a request has failed.
+fn rate_of_h2load(report: &str) -> Option<&str> {
+    let signs_of_success = [
+        "protocol: h2",
+        " 0 failed, 0 errored",
+        " 0 3xx, 0 4xx, 0 5xx",
+    ];
+    if !signs_of_success.iter().all(|text| report.contains(text)) {
+        return None;
+    }
+    report.split_once(" req/s")?.0.rsplit(' ').next()
 }

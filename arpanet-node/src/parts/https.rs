@@ -114,4 +114,14 @@ impl Services for NodeDeployments {
             Ok(())
         })
     }
+
+    fn wait_for_proxy(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            // A node without Docker cannot ask the others.
+            if self.0.is_none() {
+                return Ok(());
+            }
+            self.endpoint().await?.wait_for_proxy().await
+        })
+    }
 }

@@ -239,6 +239,14 @@ impl Endpoint {
         urls::diagnosis::examine(&self.api.services.site, url).await
     }
 
+    /// Returns when the replicas of the proxy have the present certificates and settings. Unreachable nodes are skipped.
+    ///
+    /// # Errors
+    /// A conflict if a replica cannot load them.
+    pub async fn wait_for_proxy(&self) -> arpanet_core::Result<()> {
+        Ok(urls::routes::wait_for_proxy(&self.api.services.site, &BTreeSet::new()).await?)
+    }
+
     /// Watches the nodes and names of containers that DNS must not return. The channel closes when the endpoint stops.
     ///
     /// These are the duplicates of established containers with data, and the containers that clients have removed while they were

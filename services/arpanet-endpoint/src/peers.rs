@@ -129,7 +129,7 @@ pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Respo
         StoreHooks(request) => hooks::store_here(services, request).await?,
         StartAtHome(start) => ports::start_at_home(site, start).await?,
         FindTakenPort(_) => urls::find_taken_port(site).await?,
-        FindClosedPort(FindClosedPort { container }) => closed_ports::on_request(site, &site.local.inspect(&container).await?).await,
+        FindClosedPort(FindClosedPort { container, port }) => closed_ports::on_request(site, &site.local.inspect(&container).await?, port).await,
         ExamineUrl(request) => diagnosis::on_request(site, request).await?,
         AwaitRoutes(AwaitRoutes { urls }) => routes::on_request(inventories, &urls).await,
         TakeTurn(turn) => addresses::grant(services, turn).await,

@@ -25,6 +25,9 @@ pub trait Services: fmt::Debug + Send + Sync {
 
     /// Moves a container to a node, and returns when it serves there.
     fn move_container(&self, name: String, node: NodeAddr) -> BoxFuture<'_, Result<()>>;
+
+    /// Returns when the replicas of the proxy on all reachable nodes have the present certificates and settings.
+    fn wait_for_proxy(&self) -> BoxFuture<'_, Result<()>>;
 }
 
 #[derive(Debug)]

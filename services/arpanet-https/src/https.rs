@@ -125,6 +125,9 @@ impl Https {
         } else if new != earlier.settings || dns != earlier.dns {
             self.retry().await?;
         }
+        if new.trusted_proxies != earlier.settings.trusted_proxies {
+            context.services.wait_for_proxy().await?;
+        }
         Ok(settings::with_defaults(&new, &dns))
     }
 
@@ -163,7 +166,7 @@ impl Https {
         Ok(())
     }
 
-    /// Adds a certificate, or replaces the one with the same names. The proxy presents it within seconds.
+    /// Adds a certificate, or replaces the one with the same names. Returns when the proxy presents it.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`] unless it is valid now, the key belongs to it, and Caddy accepts it.
@@ -187,6 +190,7 @@ impl Https {
         self.context.secrets.delete(&refusal).await?;
         let key = format!("{OWN}{}", certificate.names.join(","));
         self.context.secrets.put(&key, &certificate).await?;
+        self.context.services.wait_for_proxy().await?;
         Ok(certificate.status(now))
     }
 
@@ -212,6 +216,6 @@ impl Https {
                 .delete(&format!("{OWN}{names}"))
                 .await?;
         }
-        Ok(())
+        self.context.services.wait_for_proxy().await
     }
 }

@@ -17,6 +17,7 @@ use super::{
     Events, check_not_composed, disk_limits, images, invalid, protection, provisions,
     spawn_operation, state,
 };
+use crate::model::directives::named_services;
 use crate::model::{
     Caller, CallerKind, NUMBER_MARK, ReleaseKind, RevisionNotes, StoredRevision, policy,
     revision_of, stores_data,
@@ -25,6 +26,7 @@ use crate::services::Services;
 use crate::services::replacement::listing;
 use crate::services::revisions::failures::{self, NewFailure};
 use crate::services::revisions::releases::NewRelease;
+use crate::services::urls::closed_ports;
 use crate::services::urls::routes::Routes;
 use crate::transport::{Site, store};
 use crate::volumes::location;
@@ -233,6 +235,10 @@ async fn run(
     warnings.extend(warn_about_egress(&site, valid));
     let stays_stopped = valid.spec.replicas == 0
         || (request.keep_stopped && desired.current().is_some() && desired.is_stopped());
+    if let Some(turn) = turn.as_ref().filter(|_| !stays_stopped) {
+        turn.prepare(Box::pin(wait_for_upstreams(&site, valid)))
+            .await?;
+    }
     let routes = Routes::of(&rollout.services.inventories, &rollout.service);
     let mut applied = match &turn {
         _ if valid.spec.replicas == 0 => rollout.scale_to_zero(turn.as_ref()).await?,
@@ -254,6 +260,19 @@ async fn run(
         }
     }
     Ok(applied)
+}
+
+/// Waits until the other services that the directives name listen. Without them, the new version would answer with 502.
+async fn wait_for_upstreams(site: &Site, valid: &ValidSpec) -> Result<()> {
+    let (user, nodes) = (valid.service().to_string(), site.nodes());
+    for (name, port) in named_services(valid.spec.caddy.as_deref().unwrap_or_default()) {
+        let service = format!("{}/{name}", valid.project.to_lowercase());
+        if !service.eq_ignore_ascii_case(&user) {
+            let hint = "correct its name, or apply that service first";
+            closed_ports::wait_for_upstream(&nodes, &user, &service, port, hint).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the warnings for a service whose volumes exist, once its replicas can fail over.

@@ -299,14 +299,24 @@ async fn a_closed_port_that_directives_name_is_reported() {
     );
 
     let spec = ServiceSpec::new("shop/api", ContainerSpec::image(IMAGE));
-    let spec = spec
-        .url("https://api.example.com")
-        .caddy("forward_auth login:80");
+    let spec = spec.url("https://api.example.com");
     wait(60).await;
+    for (address, cause) in [
+        ("login:80", "port 80, which directives name"),
+        ("logn:81", "shop/logn, which has no container"),
+    ] {
+        let spec = spec.clone().caddy(format!("forward_auth {address}"));
+        let error = cluster.apply(0, &spec).await.unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+        assert!(cluster.hosts_of("shop-api-1").is_empty());
+    }
+
+    let spec = spec.caddy("forward_auth login:81");
     cluster.apply(0, &spec).await.unwrap();
+    cluster.listen("shop-login-1", &[]);
     wait(300).await;
     let applications = cluster.node(0).applications();
     let containers = applications.services.iter().flat_map(|it| &it.containers);
     let closed = containers.filter_map(|it| Some((&*it.name, it.closed_port.as_ref()?.port)));
-    assert_eq!(Vec::from_iter(closed), [("shop-login-1", 80)]);
+    assert_eq!(Vec::from_iter(closed), [("shop-login-1", 81)]);
 }

@@ -90,7 +90,8 @@ impl UrlClaim {
             .map_or(self.port, |(_, port)| *port)
     }
 
-    fn protocol_of(&self, url: &Url) -> UrlProtocol {
+    /// Returns the protocol by which the proxy connects for one of its URLs.
+    pub fn protocol_of(&self, url: &Url) -> UrlProtocol {
         let port = self.port_of(url);
         let found = self.protocols.iter().find(|(own, _)| *own == port);
         found.map(|(_, protocol)| *protocol).unwrap_or_default()

@@ -9,6 +9,7 @@ use arpanet_core::ingress::Upstream;
 use arpanet_core::label;
 use tokio::time::{Instant, sleep};
 
+use super::diagnosis::find_wrong_protocol;
 use crate::docker::{Container, ContainerId, ContainerIdBuf, Labels, Status};
 use crate::error::{Error, Result};
 use crate::model::{
@@ -28,30 +29,36 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(15);
 const CONTAINER_INTERVAL: Duration = Duration::from_millis(500);
 
 peer_requests! {
-    /// Returns the first closed port behind the URLs of a container.
-    POST "urls/closed-port" since OPERATIONS: FindClosedPort(container: ContainerIdBuf) -> Option<ClosedPort>;
+    /// Returns the first closed port behind the URLs of a container, or else `port` if that is closed.
+    POST "urls/closed-port" since OPERATIONS: FindClosedPort(container: ContainerIdBuf; port: Option<u16>) -> Option<ClosedPort>;
 }
 
 /// Returns the first closed port behind the URLs of an inspected container of this node.
 pub(crate) async fn find(site: &Site, container: &Container) -> Option<ClosedPort> {
     let claim = UrlClaim::of(container.labels())?;
     let mut closed = find_among(site, container, claim.ports()).await;
-    // The default protocol needs no probe, which would appear in the log of each application.
-    for (port, protocol) in claim.protocols {
+    let by_port = BTreeMap::from_iter(claim.urls.iter().map(|url| (claim.port_of(url), url)));
+    for (port, url) in by_port {
         if closed.is_none() {
-            closed = super::diagnosis::find_wrong_protocol(site, container, port, protocol).await;
+            let protocol = claim.protocol_of(url);
+            closed = find_wrong_protocol(site, container, url, port, protocol).await;
         }
     }
     closed
 }
 
 /// Handles [`FindClosedPort`]. The ports that directives name count, too.
-pub(crate) async fn on_request(site: &Site, container: &Container) -> Option<ClosedPort> {
+pub(crate) async fn on_request(
+    site: &Site,
+    container: &Container,
+    port: Option<u16>,
+) -> Option<ClosedPort> {
     if let Some(closed) = find(site, container).await {
         return Some(closed);
     }
     let service = ServiceId::of(container.name(), container.labels());
-    let ports = named_ports(&upstreams(&site.nodes()), &service);
+    let mut ports = named_ports(&upstreams(&site.nodes()), &service);
+    ports.extend(port);
     find_among(site, container, ports).await
 }
 
@@ -76,6 +83,12 @@ fn named_ports(upstreams: &[Upstream], service: &ServiceId) -> BTreeSet<u16> {
         .collect()
 }
 
+/// Whether a container belongs to the service of an [`Upstream`].
+fn is_of(known: &ContainerSummary, service: &str) -> bool {
+    let own = ServiceId::of(&known.name, known.labels());
+    own.to_string().eq_ignore_ascii_case(service)
+}
+
 /// Returns the active containers of the service of an [`Upstream`] on reachable nodes.
 pub(crate) fn containers_of<'a>(
     nodes: &'a Nodes,
@@ -84,10 +97,8 @@ pub(crate) fn containers_of<'a>(
     let mut found = Vec::new();
     for node in nodes.iter() {
         for known in node.containers().filter(is_active) {
-            let name = ServiceId::of(&known.name, known.labels()).to_string();
-            if let Some(engine) = nodes
-                .engine(node.address)
-                .filter(|_| name.eq_ignore_ascii_case(service))
+            if let Some(engine) = nodes.engine(node.address)
+                && is_of(known, service)
             {
                 found.push((engine, known));
             }
@@ -157,12 +168,44 @@ fn describe(all_labels: Labels<'_>, port: u16, sockets: &Sockets) -> ClosedPort 
 /// # Errors
 /// A conflict if it crashes for good, or misses its [time limit](readiness::time_limit). A stop and the loss of its node are no errors.
 pub(crate) async fn wait_until_open(engine: &Engine, id: &ContainerId) -> Result<()> {
+    wait_for_ports(engine, id, None).await
+}
+
+/// Waits until the active containers of a service listen at a port that the directives of `user` name.
+///
+/// # Errors
+/// Those of [`wait_until_open`], and a conflict with this hint if the service has no container.
+pub(crate) async fn wait_for_upstream(
+    nodes: &Nodes,
+    user: &str,
+    service: &str,
+    port: u16,
+    hint: &str,
+) -> Result<()> {
+    if !nodes.containers().any(|known| is_of(known, service)) {
+        let message =
+            format!("the directives of {user} name the service {service}, which has no container");
+        return Err(
+            Error::conflict(message).with_hint(format!("{hint}; another host needs its full name"))
+        );
+    }
+    for (engine, known) in containers_of(nodes, service) {
+        wait_for_ports(engine, &known.id, Some(port)).await?;
+    }
+    Ok(())
+}
+
+async fn wait_for_ports(
+    engine: &Engine,
+    id: &ContainerId,
+    further_port: Option<u16>,
+) -> Result<()> {
     let started = Instant::now();
     loop {
         let Ok(container) = engine.inspect(id).await else {
             return Ok(());
         };
-        let Ok(closed) = engine.ask(FindClosedPort::with(id)).await else {
+        let Ok(closed) = engine.ask(FindClosedPort::with(id, &further_port)).await else {
             return Ok(());
         };
         let (status, defect) = (container.status(), Defect::of(&container, false));

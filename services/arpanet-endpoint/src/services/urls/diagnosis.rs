@@ -22,7 +22,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLIENT_HELLO: &[u8] = b"\x16\x03\x01\x00\x2d\x01\x00\x00\x29\x03\x03 arpanet2 asks for TLS here \r\n\r\n\x00\x00\x02\xc0\x2f\x01\x00";
 /// The preface of HTTP/2, with an empty frame of settings.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00";
-const HTTP_REQUEST: &[u8] = b"OPTIONS * HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
 
 peer_requests! {
     /// Returns why a container cannot serve one of its URLs by a protocol.
@@ -39,7 +38,10 @@ pub(crate) async fn examine(site: &Site, route: &ServiceUrl) -> Option<TraceStep
     let (nodes, mut requests) = (site.nodes(), Vec::new());
     for upstream in &route.upstreams {
         for (engine, known) in closed_ports::containers_of(&nodes, &upstream.service) {
-            if let Ok(Some(closed)) = engine.ask(FindClosedPort::with(&known.id)).await {
+            if let Ok(Some(closed)) = engine
+                .ask(FindClosedPort::with(&known.id, &None::<u16>))
+                .await
+            {
                 let finding = format!("{} {}", known.name, closed.reason);
                 return Some(TraceStep::stops(TraceStage::Health, finding, closed.hint));
             }
@@ -67,7 +69,7 @@ pub(crate) async fn on_request(site: &Site, request: ExamineUrl) -> Result<Optio
     let (name, port) = (container.name(), claim.port_of(&url));
     let mut closed = closed_ports::find_among(site, &container, [port].into()).await;
     if closed.is_none() {
-        closed = find_wrong_protocol(site, &container, port, expected).await;
+        closed = find_wrong_protocol(site, &container, &url, port, expected).await;
     }
     Ok(closed
         .map(|it| TraceStep::stops(TraceStage::Health, format!("{name} {}", it.reason), it.hint)))
@@ -77,15 +79,19 @@ pub(crate) async fn on_request(site: &Site, request: ExamineUrl) -> Result<Optio
 pub(super) async fn find_wrong_protocol(
     site: &Site,
     container: &Container,
+    url: &Url,
     port: u16,
     expected: UrlProtocol,
 ) -> Option<ClosedPort> {
     let process = container
         .process()
         .filter(|_| site.host.has_real_processes())?;
+    let host = url.host().replace('*', "www");
     let probe = move || {
         let namespace = Namespace::open(format!("/proc/{process}/ns/net")).ok()?;
-        namespace.run(|| find_other_protocol(port, expected)).ok()?
+        namespace
+            .run(|| find_other_protocol(&host, port, expected))
+            .ok()?
     };
     let spoken = spawn_blocking(probe).await.ok()??;
     let reason =
@@ -111,21 +117,30 @@ fn hint(all_labels: Labels<'_>, port: u16, spoken: UrlProtocol) -> String {
 }
 
 /// Returns the protocol of a port of this network namespace, if that rejects the expected one. Silence is no rejection.
-fn find_other_protocol(port: u16, expected: UrlProtocol) -> Option<UrlProtocol> {
-    if speaks(port, expected).unwrap_or(true) {
+fn find_other_protocol(host: &str, port: u16, expected: UrlProtocol) -> Option<UrlProtocol> {
+    if speaks(host, port, expected).unwrap_or(true) {
         return None;
     }
     let mut all = [UrlProtocol::Https, UrlProtocol::Http, UrlProtocol::H2c].into_iter();
-    all.find(|other| *other != expected && speaks(port, *other).unwrap_or(false))
+    all.find(|other| *other != expected && speaks(host, port, *other).unwrap_or(false))
 }
 
-fn speaks(port: u16, protocol: UrlProtocol) -> io::Result<bool> {
+/// Returns a request without an effect. Some applications report an unknown host name as an error, so it has that of the URL.
+fn http_request(host: &str) -> String {
+    format!(
+        "OPTIONS / HTTP/1.1\r\nHost: {host}\r\nUser-Agent: arpanet2\r\nConnection: close\r\n\r\n"
+    )
+}
+
+fn speaks(host: &str, port: u16, protocol: UrlProtocol) -> io::Result<bool> {
     Ok(match protocol {
         UrlProtocol::Https => matches!(exchange(port, CLIENT_HELLO)?[..], [0x15 | 0x16, 3, ..]),
         UrlProtocol::H2c => matches!(exchange(port, PREFACE)?[..], [0, _, _, 4, ..]),
         // Many TLS servers answer a plain request with 400.
-        _ => match exchange(port, HTTP_REQUEST)?[..] {
-            [b'H', .., b'4', b'0', b'0'] => !speaks(port, UrlProtocol::Https).unwrap_or(false),
+        _ => match exchange(port, http_request(host).as_bytes())?[..] {
+            [b'H', .., b'4', b'0', b'0'] => {
+                !speaks(host, port, UrlProtocol::Https).unwrap_or(false)
+            }
             ref start => start.starts_with(b"HTTP/1."),
         },
     })
@@ -167,7 +182,8 @@ mod tests {
             for mut stream in listener.incoming().flatten() {
                 let mut request = [0; 100];
                 let length = stream.read(&mut request).unwrap();
-                let mut all = [CLIENT_HELLO, HTTP_REQUEST, PREFACE].into_iter();
+                let plain = http_request("a.test");
+                let mut all = [CLIENT_HELLO, plain.as_bytes(), PREFACE].into_iter();
                 let index = all.position(|known| *known == request[..length]).unwrap();
                 stream.write_all(responses[index]).unwrap();
             }
@@ -194,7 +210,8 @@ mod tests {
             ([&b"SSH-2.0-server\r\n"[..]; 3], [None; 3]),
         ] {
             let port = serve(responses);
-            let found = [Http, H2c, Https].map(|protocol| find_other_protocol(port, protocol));
+            let found =
+                [Http, H2c, Https].map(|protocol| find_other_protocol("a.test", port, protocol));
             assert_eq!(found, expected, "{responses:?}");
         }
         assert_eq!(usize::from(CLIENT_HELLO[4]) + 5, CLIENT_HELLO.len());

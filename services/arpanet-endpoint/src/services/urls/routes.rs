@@ -12,7 +12,7 @@ use super::closed_ports;
 use crate::error::{Error, Fault, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, EngineInfo, ServiceId};
-use crate::transport::peer_requests;
+use crate::transport::{Site, peer_requests};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -96,25 +96,13 @@ impl Routes {
         };
         let mut named = BTreeMap::new();
         for url in applications.urls.iter().filter(is_new) {
-            named.extend(url.upstreams.iter().map(|it| (&it.service, &url.service)));
+            for upstream in &url.upstreams {
+                named.insert((&upstream.service, upstream.port), &url.service);
+            }
         }
-        for (name, user) in named {
-            let has_name = |it: &ContainerSummary| {
-                ServiceId::of(&it.name, it.labels())
-                    .to_string()
-                    .eq_ignore_ascii_case(name)
-            };
-            if !nodes.containers().any(has_name) {
-                let message = format!(
-                    "the directives of {user} name the service {name}, which has no container"
-                );
-                return Err(Error::conflict(message).with_hint(
-                    "use the name of a service in the same compose file, and start both together; another host needs its full name",
-                ));
-            }
-            for (engine, known) in closed_ports::containers_of(&nodes, name) {
-                closed_ports::wait_until_open(engine, &known.id).await?;
-            }
+        let hint = "use the name of a service in the same compose file, and start both together";
+        for ((service, port), user) in named {
+            closed_ports::wait_for_upstream(&nodes, user, service, port, hint).await?;
         }
         Ok(())
     }
@@ -134,17 +122,21 @@ impl Routes {
         if changed.is_empty() {
             return Ok(());
         }
-        let nodes = inventories.site.nodes();
-        let is_proxy =
-            |known: &ContainerSummary| known.is_running && known.labels().has(label::PROXY);
-        let with_proxy = (nodes.iter())
-            .filter(|node| node.is(EngineInfo::responds) && node.containers().any(is_proxy));
-        let requests = with_proxy
-            .filter_map(|node| node.engine.as_ref())
-            .map(|engine| engine.unless_frozen(engine.ask(AwaitRoutes::with(&changed))));
-        let replies = join_all(Vec::from_iter(requests)).await;
-        replies.into_iter().flatten().collect()
+        wait_for_proxy(&inventories.site, &changed).await
     }
+}
+
+/// Returns when the reachable replicas of the proxy have their present configuration, with the routes of these URLs.
+pub(crate) async fn wait_for_proxy(site: &Site, urls: &BTreeSet<String>) -> Result<()> {
+    let nodes = site.nodes();
+    let is_proxy = |known: &ContainerSummary| known.is_running && known.labels().has(label::PROXY);
+    let with_proxy = (nodes.iter())
+        .filter(|node| node.is(EngineInfo::responds) && node.containers().any(is_proxy));
+    let requests = with_proxy
+        .filter_map(|node| node.engine.as_ref())
+        .map(|engine| engine.unless_frozen(engine.ask(AwaitRoutes::with(urls))));
+    let replies = join_all(Vec::from_iter(requests)).await;
+    replies.into_iter().flatten().collect()
 }
 
 /// Handles [`AwaitRoutes`]. The sender's command has announced its containers, so the inventories of this node have them.

@@ -109,6 +109,9 @@ fn a_wrong_name_disturbs_no_other_and_certificates_outlast_their_project() {
     let with_wrong_key = format!("{add} {}", wrong.display());
     lab.expect_error("node3", &with_wrong_key, 2, &["does not belong"]);
     lab.arpanet2("node3", &format!("{add} {}", key.display()));
+    for address in ADDRESSES {
+        assert_ne!(site.serial(address, SHOP), serial);
+    }
     let wiki = site.other_project("wiki", "labels: {arpanet.url: 'https://wiki.example.com'}");
     site.run("node1", &wiki);
     let request = "--cacert own.pem https://wiki.example.com/";
@@ -116,7 +119,7 @@ fn a_wrong_name_disturbs_no_other_and_certificates_outlast_their_project() {
     assert_eq!(site.issued(), 2);
     site.run("node1", "docker compose -f wiki.yaml down");
     lab.arpanet2("node2", "https rm *.example.com");
-    wait_for_eq(serial, || site.serial(ADDRESSES[0], SHOP));
+    assert_eq!(site.serial(ADDRESSES[0], SHOP), serial);
 }
 
 #[arpanet_live::needs(docker, current-docker, clients, conda)]

@@ -78,11 +78,13 @@ fn each_node_has_the_routes_when_a_command_returns(site: &Site) {
 
 fn why_finds_the_protocol_and_the_services_of_directives(site: &Site) {
     let server = "command: [caddy, file-server, --domain, localhost, --listen, ':8000']";
-    site.run("node1", &blog(site, "arpanet.sticky: 'true'", server));
-    assert_contains(
-        &why(site, URL),
-        &["a cookie", "speaks https at", "arpanet.protocol=https"],
-    );
+    let labels = "arpanet.sticky: 'true', arpanet.update.timeout: 8s";
+    // A container with data keeps running after the failure.
+    let up = blog(site, labels, &format!("{server}, volumes: [/uploads]"));
+    let cause = ["speaks https at", "arpanet.protocol=https"];
+    assert_contains(&site.try_run("node1", &up).err, &cause);
+    assert_contains(&why(site, URL), &["a cookie", cause[0], cause[1]]);
+    site.run("node1", "docker compose -f blog.yaml down -v");
 
     let web =
         format!("labels: {{arpanet.url: '{URL}', arpanet.caddy: 'reverse_proxy /api api:8000'}}");

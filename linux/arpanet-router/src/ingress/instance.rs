@@ -31,6 +31,7 @@ const BEFORE_TRACKING: i32 = -310;
 /// Exceeds the time for which connection tracking keeps an idle UDP flow.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(IDLE_SECONDS as u64 + 10);
 const MAX_CLIENTS: u32 = 1 << 19;
+const TRACKED_TIME_WAIT: &str = "net.netfilter.nf_conntrack_tcp_timeout_time_wait";
 
 /// Configures the container with this address. Does nothing if it is not attached. A second call changes nothing.
 pub(super) async fn prepare(
@@ -67,6 +68,9 @@ pub(super) async fn prepare(
         let namespace = container_net.namespace().clone();
         run_blocking(move || namespace.set_sysctl("net.ipv4.tcp_tw_reuse", "1")).await?;
     }
+    // Docker's rules for DNS turn connection tracking on. On a host with 1 GiB, its default of 2 minutes allows 70 new connections per second.
+    let namespace = container_net.namespace().clone();
+    run_blocking(move || namespace.set_sysctl(TRACKED_TIME_WAIT, "10")).await?;
     container_net.set_routes(&routes).await?;
     let udp_ports = ports.iter().filter(|port| port.public().is_udp());
     let udp_ports: BTreeSet<u16> = udp_ports.map(|port| port.container_port()).collect();

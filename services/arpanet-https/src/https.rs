@@ -125,7 +125,7 @@ impl Https {
         } else if new != earlier.settings || dns != earlier.dns {
             self.retry().await?;
         }
-        if new.trusted_proxies != earlier.settings.trusted_proxies {
+        if changes.trusted_proxies.is_some() {
             context.services.wait_for_proxy().await?;
         }
         Ok(settings::with_defaults(&new, &dns))

@@ -235,8 +235,12 @@ async fn run(
     warnings.extend(warn_about_egress(&site, valid));
     let stays_stopped = valid.spec.replicas == 0
         || (request.keep_stopped && desired.current().is_some() && desired.is_stopped());
+    let directives = valid.spec.caddy.as_deref().unwrap_or_default();
+    let is_own = |(name, _): &(String, u16)| name.eq_ignore_ascii_case(&valid.name);
+    let (own_ports, other_ports): (Vec<_>, Vec<_>) =
+        named_services(directives).into_iter().partition(is_own);
     if let Some(turn) = turn.as_ref().filter(|_| !stays_stopped) {
-        turn.prepare(Box::pin(wait_for_upstreams(&site, valid)))
+        turn.prepare(Box::pin(wait_for_upstreams(&site, valid, other_ports)))
             .await?;
     }
     let routes = Routes::of(&rollout.services.inventories, &rollout.service);
@@ -253,6 +257,8 @@ async fn run(
             .await?;
         Box::pin(routes.wait_for_changes(&rollout.services.inventories)).await?;
         if !stays_stopped {
+            turn.confirm(Box::pin(wait_for_upstreams(&site, valid, own_ports)))
+                .await?;
             let protection = protection::wait(&rollout.services.inventories, valid);
             applied
                 .warnings
@@ -262,15 +268,17 @@ async fn run(
     Ok(applied)
 }
 
-/// Waits until the other services that the directives name listen. Without them, the new version would answer with 502.
-async fn wait_for_upstreams(site: &Site, valid: &ValidSpec) -> Result<()> {
+/// Waits until services of the project listen at ports that the directives name. Their requests would otherwise get 502.
+async fn wait_for_upstreams(
+    site: &Site,
+    valid: &ValidSpec,
+    ports: Vec<(String, u16)>,
+) -> Result<()> {
     let (user, nodes) = (valid.service().to_string(), site.nodes());
-    for (name, port) in named_services(valid.spec.caddy.as_deref().unwrap_or_default()) {
-        let service = format!("{}/{name}", valid.project.to_lowercase());
-        if !service.eq_ignore_ascii_case(&user) {
-            let hint = "correct its name, or apply that service first";
-            closed_ports::wait_for_upstream(&nodes, &user, &service, port, hint).await?;
-        }
+    let hint = "correct its name, or apply that service first";
+    for (name, port) in ports {
+        let service = format!("{}/{name}", valid.project);
+        closed_ports::wait_for_upstream(&nodes, &user, &service, port, hint).await?;
     }
     Ok(())
 }

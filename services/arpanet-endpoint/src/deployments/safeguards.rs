@@ -10,12 +10,9 @@ use arpanet_core::label;
 use serde_json::json;
 
 use crate::docker::{Labels, Mount, labels};
+use crate::model::directives::has_access_rule;
 use crate::model::{StoredRevision, policy};
 use crate::services::revisions::Template;
-
-/// The words by which directives of Caddy deny requests.
-const ACCESS_WORDS: &str =
-    "basic_auth basicauth forward_auth client_ip remote_ip abort 401 403 404";
 
 /// A setting of which a service keeps the present value.
 struct Safeguard {
@@ -78,12 +75,8 @@ const SAFEGUARDS: [Safeguard; 7] = [
     Safeguard {
         labels: &[label::CADDY],
         stays: |versions| {
-            let mut words = versions
-                .present_labels()
-                .get(label::CADDY)
-                .split_whitespace();
             versions.earlier_labels().requests_url()
-                && words.any(|word| ACCESS_WORDS.split(' ').any(|known| known == word))
+                && has_access_rule(versions.present_labels().get(label::CADDY))
         },
         to_field: |spec| spec.caddy = take(spec, label::CADDY),
     },

@@ -37,7 +37,7 @@ type LabelMap = BTreeMap<String, String>;
 pub(super) struct ValidSpec {
     pub(super) spec: ServiceSpec,
     pub(super) project: String,
-    name: String,
+    pub(super) name: String,
     /// The spec's files as a tar archive. Empty without files.
     archive: Vec<u8>,
     /// The network of the router to which the service is open.

@@ -292,11 +292,13 @@ async fn a_closed_port_that_directives_name_is_reported() {
     let docker = cluster.docker(0);
     docker.up(&[login]).await.unwrap();
     wait(60).await;
-    docker.begin_compose_run();
-    assert_refused(
-        docker.up(&[site]).await,
-        &["port 80, which directives name"],
-    );
+    let project = [site];
+    for _ in 0..2 {
+        docker.begin_compose_run();
+        let cause = "port 80, which directives name";
+        assert_refused(docker.up(&project).await, &[cause]);
+        wait(60).await;
+    }
 
     let spec = ServiceSpec::new("shop/api", ContainerSpec::image(IMAGE));
     let spec = spec.url("https://api.example.com");
@@ -319,4 +321,14 @@ async fn a_closed_port_that_directives_name_is_reported() {
     let containers = applications.services.iter().flat_map(|it| &it.containers);
     let closed = containers.filter_map(|it| Some((&*it.name, it.closed_port.as_ref()?.port)));
     assert_eq!(Vec::from_iter(closed), [("shop-login-1", 81)]);
+
+    // The port in the running version must not prevent its correction.
+    cluster.listen("shop-login-1", &["0.0.0.0:82"]);
+    cluster
+        .apply(0, &spec.clone().caddy("forward_auth login:82"))
+        .await
+        .unwrap();
+    docker.act("stop", "shop-login-1").await.unwrap();
+    let error = cluster.apply(0, &spec).await.unwrap_err().to_string();
+    assert!(error.contains("no container that runs"), "{error}");
 }

@@ -212,3 +212,20 @@ async fn up_warns_about_a_shared_url() {
     let warnings = docker.warnings();
     assert!(warnings.contains("shares the requests"), "{warnings}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_shared_url_keeps_the_access_rule_of_its_older_service() {
+    let cluster = start().await;
+    let (docker, guarded) = (
+        cluster.docker(0),
+        web(URL).label(label::CADDY, "basic_auth Pears"),
+    );
+    let directives = || cluster.node(0).applications().urls[0].directives.clone();
+    docker.up(std::slice::from_ref(&guarded)).await.unwrap();
+    let (rule, mut twin) = (directives(), web(URL).label(label::CADDY, "encode gzip"));
+    twin.name = "twin";
+    docker.up(&[guarded, twin]).await.unwrap();
+    crate::cluster::wait(5).await;
+    assert!(rule.is_some());
+    assert_eq!(directives(), rule);
+}

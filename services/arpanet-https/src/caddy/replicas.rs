@@ -51,7 +51,9 @@ impl LoadRequests {
         context: &Context,
         urls: impl Fn() -> Vec<UrlStatus>,
     ) -> Result<()> {
-        if urls().iter().any(|url| url.lacks_directives) {
+        // Without URLs, a certificate or a setting has changed. This node can have missed that write.
+        let changed = urls();
+        if changed.is_empty() || changed.iter().any(|url| url.lacks_directives) {
             context.secrets.sync().await;
         }
         let is_being_ordered = |url: &UrlStatus| {

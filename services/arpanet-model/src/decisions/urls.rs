@@ -10,7 +10,7 @@ use super::request::ContainerRequest;
 use super::survey::Survey;
 use crate::docker::{ContainerKey, Settings, labels};
 use crate::error::{Error, Fault, Result};
-use crate::model::directives::named_services;
+use crate::model::directives::{has_access_rule, named_services};
 use crate::model::{
     AnyContainer, Capability, ContainerSummary, ServiceId, Url, UrlClaim, host_owners, policy,
 };
@@ -151,6 +151,7 @@ fn describe(survey: &Survey, key: &ContainerKey) -> Result<UrlClaim> {
         upstreams: Vec::new(),
         since: 0,
         directives: directives.as_ref().map(|(id, _)| id.clone()),
+        has_access_rule: has_access_rule(request.labels().get(label::CADDY)),
         urls: urls.into_keys().collect(),
     };
     let is_top_level = |url: &&Url| url.is_wildcard() && url.host().matches('.').count() < 2;

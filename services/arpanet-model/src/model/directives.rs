@@ -1,9 +1,19 @@
-//! Finds the services that the label `arpanet.caddy` names, as in `forward_auth login:4180`.
+//! Finds the access rules in the label `arpanet.caddy`, and the services that it names, as in `forward_auth login:4180`.
 
 use std::collections::BTreeSet;
 
 /// The directives and subdirectives whose arguments are addresses.
 const WITH_ADDRESSES: [&str; 4] = ["forward_auth", "php_fastcgi", "reverse_proxy", "to"];
+
+/// The words by which directives deny requests.
+const ACCESS_WORDS: &str =
+    "basic_auth basicauth forward_auth client_ip remote_ip abort 401 403 404";
+
+/// Whether directives might deny requests.
+pub fn has_access_rule(directives: &str) -> bool {
+    let mut words = directives.split_whitespace();
+    words.any(|word| ACCESS_WORDS.split(' ').any(|known| known == word))
+}
 
 /// Returns the name, in lower case, and the port of each address whose host has no dot.
 pub fn named_services(directives: &str) -> BTreeSet<(String, u16)> {

@@ -41,6 +41,9 @@ pub struct UrlClaim {
     /// The [id](Self::directives_of) of its directives. Their text can be secret, so no record has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub directives: Option<String>,
+    /// Whether its directives might deny requests.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_access_rule: bool,
 }
 
 impl UrlClaim {
@@ -179,6 +182,7 @@ pub fn url_table<'a>(
         let has_directives = claim.directives.is_some();
         (
             is_active(known),
+            claim.has_access_rule,
             has_directives,
             known.is_serving(),
             known.placed_at(),

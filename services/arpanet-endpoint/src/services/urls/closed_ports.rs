@@ -29,7 +29,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(15);
 const CONTAINER_INTERVAL: Duration = Duration::from_millis(500);
 
 peer_requests! {
-    /// Returns the first closed port behind the URLs of a container, or else `port` if that is closed.
+    /// Returns the first closed port behind the URLs of a container. With `port`, it checks only that one, which directives name.
     POST "urls/closed-port" since OPERATIONS: FindClosedPort(container: ContainerIdBuf; port: Option<u16>) -> Option<ClosedPort>;
 }
 
@@ -53,12 +53,13 @@ pub(crate) async fn on_request(
     container: &Container,
     port: Option<u16>,
 ) -> Option<ClosedPort> {
-    if let Some(closed) = find(site, container).await {
+    if let Some(port) = port {
+        return find_among(site, container, [port].into()).await;
+    } else if let Some(closed) = find(site, container).await {
         return Some(closed);
     }
     let service = ServiceId::of(container.name(), container.labels());
-    let mut ports = named_ports(&upstreams(&site.nodes()), &service);
-    ports.extend(port);
+    let ports = named_ports(&upstreams(&site.nodes()), &service);
     find_among(site, container, ports).await
 }
 
@@ -113,6 +114,13 @@ pub(super) async fn find_among(
     container: &Container,
     ports: BTreeSet<u16>,
 ) -> Option<ClosedPort> {
+    if container.settings().owner().is_some() && !container.labels().has(label::URLS) {
+        return Some(ClosedPort::new(
+            *ports.first()?,
+            "is a sidecar, so the proxy cannot reach it by its own name".to_owned(),
+            "in the directives for Caddy, name the service whose network it uses".to_owned(),
+        ));
+    }
     // A process that has ended has no sockets.
     let sockets = Sockets::of_process(site, container.process()?).await;
     let sockets = sockets.unwrap_or_default();
@@ -174,7 +182,7 @@ pub(crate) async fn wait_until_open(engine: &Engine, id: &ContainerId) -> Result
 /// Waits until the active containers of a service listen at a port that the directives of `user` name.
 ///
 /// # Errors
-/// Those of [`wait_until_open`], and a conflict with this hint if the service has no container.
+/// Those of [`wait_until_open`], and a conflict with this hint if none of its containers runs.
 pub(crate) async fn wait_for_upstream(
     nodes: &Nodes,
     user: &str,
@@ -182,30 +190,52 @@ pub(crate) async fn wait_for_upstream(
     port: u16,
     hint: &str,
 ) -> Result<()> {
-    if !nodes.containers().any(|known| is_of(known, service)) {
-        let message =
-            format!("the directives of {user} name the service {service}, which has no container");
-        return Err(
-            Error::conflict(message).with_hint(format!("{hint}; another host needs its full name"))
-        );
+    let mut has_active = false;
+    for node in nodes.iter() {
+        for known in node.containers().filter(|known| is_of(known, service)) {
+            let Some(engine) = nodes.engine(node.address) else {
+                has_active |= is_active(&known);
+                continue;
+            };
+            // The inventories can lag behind a start.
+            let runs = |container: Container| container.status() == Status::Running;
+            if is_active(&known)
+                || (!known.place().is_retired() && engine.inspect(&known.id).await.is_ok_and(runs))
+            {
+                has_active = true;
+                wait_for_ports(engine, &known.id, Some(port)).await?;
+            }
+        }
     }
-    for (engine, known) in containers_of(nodes, service) {
-        wait_for_ports(engine, &known.id, Some(port)).await?;
+    if has_active {
+        return Ok(());
+    }
+    let message = format!(
+        "the directives of {user} name the service {service}, which has no container that runs"
+    );
+    Err(Error::conflict(message).with_hint(format!("{hint}; another host needs its full name")))
+}
+
+/// Same as [`wait_for_upstream`], for all services that the directives of a container of Compose name.
+pub(crate) async fn wait_for_upstreams(
+    nodes: &Nodes,
+    user: &str,
+    upstreams: &[Upstream],
+) -> Result<()> {
+    let hint = "use the name of a service in the same compose file, and start both together";
+    for upstream in upstreams {
+        wait_for_upstream(nodes, user, &upstream.service, upstream.port, hint).await?;
     }
     Ok(())
 }
 
-async fn wait_for_ports(
-    engine: &Engine,
-    id: &ContainerId,
-    further_port: Option<u16>,
-) -> Result<()> {
+async fn wait_for_ports(engine: &Engine, id: &ContainerId, only_port: Option<u16>) -> Result<()> {
     let started = Instant::now();
     loop {
         let Ok(container) = engine.inspect(id).await else {
             return Ok(());
         };
-        let Ok(closed) = engine.ask(FindClosedPort::with(id, &further_port)).await else {
+        let Ok(closed) = engine.ask(FindClosedPort::with(id, &only_port)).await else {
             return Ok(());
         };
         let (status, defect) = (container.status(), Defect::of(&container, false));
@@ -300,18 +330,7 @@ impl WatchedRun {
             if container.status() != Status::Running {
                 return Ok(());
             }
-            closed = match ports
-                .first()
-                .filter(|_| container.settings().owner().is_some())
-            {
-                Some(port) => Some(ClosedPort::new(
-                    *port,
-                    "is a sidecar, so the proxy cannot reach it by its own name".to_owned(),
-                    "in the directives for Caddy, name the service whose network it uses"
-                        .to_owned(),
-                )),
-                None => find_among(site, &container, ports).await,
-            };
+            closed = find_among(site, &container, ports).await;
             let is_starting = self.process.is_none()
                 && self.first_seen.elapsed() < readiness::time_limit(&container);
             if closed.is_none() {

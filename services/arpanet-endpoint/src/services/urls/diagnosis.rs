@@ -125,25 +125,31 @@ fn find_other_protocol(host: &str, port: u16, expected: UrlProtocol) -> Option<U
     all.find(|other| *other != expected && speaks(host, port, *other).unwrap_or(false))
 }
 
-/// Returns a request without an effect. Some applications report an unknown host name as an error, so it has that of the URL.
-fn http_request(host: &str) -> String {
-    format!(
-        "OPTIONS / HTTP/1.1\r\nHost: {host}\r\nUser-Agent: arpanet2\r\nConnection: close\r\n\r\n"
-    )
+/// Some applications report an unknown host name as an error, so the request has that of the URL.
+fn http_request(method: &str, host: &str) -> Vec<u8> {
+    let headers = format!("Host: {host}\r\nUser-Agent: arpanet2\r\nConnection: close");
+    format!("{method} / HTTP/1.1\r\n{headers}\r\n\r\n").into()
 }
 
 fn speaks(host: &str, port: u16, protocol: UrlProtocol) -> io::Result<bool> {
     Ok(match protocol {
         UrlProtocol::Https => matches!(exchange(port, CLIENT_HELLO)?[..], [0x15 | 0x16, 3, ..]),
         UrlProtocol::H2c => matches!(exchange(port, PREFACE)?[..], [0, _, _, 4, ..]),
-        // Many TLS servers answer a plain request with 400.
-        _ => match exchange(port, http_request(host).as_bytes())?[..] {
-            [b'H', .., b'4', b'0', b'0'] => {
-                !speaks(host, port, UrlProtocol::Https).unwrap_or(false)
-            }
-            ref start => start.starts_with(b"HTTP/1."),
-        },
+        _ => speaks_http(host, port)?,
     })
+}
+
+/// A TLS server answers a plain request with 400, or not at all. So do some HTTP servers for `OPTIONS`, which has the fewest effects.
+fn speaks_http(host: &str, port: u16) -> io::Result<bool> {
+    let is_rejection = |start: &[u8]| matches!(start, [] | [b'H', .., b'4', b'0', b'0']);
+    let start = exchange(port, &http_request("OPTIONS", host))?;
+    if !is_rejection(&start) {
+        return Ok(start.starts_with(b"HTTP/1."));
+    } else if !speaks(host, port, UrlProtocol::Https).unwrap_or(false) {
+        return Ok(true);
+    }
+    // A port can take both protocols.
+    Ok(!is_rejection(&exchange(port, &http_request("HEAD", host))?))
 }
 
 /// Returns the start of the response, which for HTTP/1 ends with its status.
@@ -182,9 +188,11 @@ mod tests {
             for mut stream in listener.incoming().flatten() {
                 let mut request = [0; 100];
                 let length = stream.read(&mut request).unwrap();
-                let plain = http_request("a.test");
-                let mut all = [CLIENT_HELLO, plain.as_bytes(), PREFACE].into_iter();
-                let index = all.position(|known| *known == request[..length]).unwrap();
+                let index = match &request[..length] {
+                    CLIENT_HELLO => 0,
+                    PREFACE => 2,
+                    _ => 1,
+                };
                 stream.write_all(responses[index]).unwrap();
             }
         });
@@ -205,6 +213,8 @@ mod tests {
             ([bad, ok, bad], [None, Some(Http), Some(Http)]),
             ([bad, bad, bad], [None, Some(Http), Some(Http)]),
             ([bad, ok, settings], [None, None, Some(Http)]),
+            ([bad, b"", settings], [None, None, Some(Http)]),
+            ([alert, b"", b""], [Some(Https), Some(Https), None]),
             ([alert, bad, b""], [Some(Https), Some(Https), None]),
             ([settings; 3], [Some(H2c), None, Some(H2c)]),
             ([&b"SSH-2.0-server\r\n"[..]; 3], [None; 3]),

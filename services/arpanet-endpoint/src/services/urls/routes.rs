@@ -94,15 +94,11 @@ impl Routes {
             owner_of(&url.service) == self.owner
                 && earlier.is_none_or(|it| it.directives != url.directives)
         };
-        let mut named = BTreeMap::new();
-        for url in applications.urls.iter().filter(is_new) {
-            for upstream in &url.upstreams {
-                named.insert((&upstream.service, upstream.port), &url.service);
-            }
-        }
-        let hint = "use the name of a service in the same compose file, and start both together";
-        for ((service, port), user) in named {
-            closed_ports::wait_for_upstream(&nodes, user, service, port, hint).await?;
+        // All URLs of a service have the same directives.
+        let new = applications.urls.iter().filter(is_new);
+        for (user, upstreams) in BTreeMap::from_iter(new.map(|url| (&url.service, &url.upstreams)))
+        {
+            closed_ports::wait_for_upstreams(&nodes, user, upstreams).await?;
         }
         Ok(())
     }

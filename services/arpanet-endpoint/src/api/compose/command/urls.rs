@@ -49,6 +49,26 @@ async fn stop_failed(engine: &Engine, id: &ContainerId, settings: &Settings) {
     }
 }
 
+/// Waits until a started container listens, and so do the services that its directives name.
+async fn wait_until_served(
+    nodes: &Nodes,
+    engine: &Engine,
+    id: &ContainerId,
+    settings: &Settings,
+) -> Result<()> {
+    closed_ports::wait_until_open(engine, id).await?;
+    let Some(claim) = UrlClaim::of(settings.labels()) else {
+        return Ok(());
+    };
+    let all_labels = settings.labels();
+    let user = format!(
+        "{}/{}",
+        all_labels.get(labels::PROJECT),
+        all_labels.get(labels::SERVICE)
+    );
+    closed_ports::wait_for_upstreams(nodes, &user, &claim.upstreams).await
+}
+
 /// Confirms a start that belongs to no command, as that of `docker run`. `container` is the inspection from before the start.
 ///
 /// `docker start` does not wait, because nothing shows which containers its client starts next.
@@ -77,9 +97,10 @@ pub(super) async fn confirm_single(
     let mut own = BTreeSet::from_iter(replicas.map(|known| known.key().to_owned()));
     own.insert(container.key().to_owned());
     if !can_start_more(&nodes, project, &own) {
-        let result = closed_ports::wait_until_open(engine, container.id()).await;
+        let settings = container.settings();
+        let result = wait_until_served(&nodes, engine, container.id(), &settings).await;
         if result.is_err() && client.is_compose() {
-            stop_failed(engine, container.id(), &container.settings()).await;
+            stop_failed(engine, container.id(), &settings).await;
         }
         result?;
     }
@@ -109,7 +130,7 @@ impl Command {
             let Some(engine) = nodes.engine(part.node) else {
                 return Ok(());
             };
-            let result = closed_ports::wait_until_open(engine, &part.id).await;
+            let result = wait_until_served(&nodes, engine, &part.id, &part.settings).await;
             result.inspect_err(|_| {
                 self.journal.lock().failed.insert(part.service().to_owned());
             })
@@ -130,11 +151,7 @@ impl Command {
             }
             (journal.held.is_empty(), journal.failed.clone())
         };
-        let has_failed = |part: &&Part| {
-            let has_upstreams =
-                UrlClaim::of(part.settings.labels()).is_some_and(|it| !it.upstreams.is_empty());
-            failed.contains(part.service()) || (failed.is_empty() && has_upstreams)
-        };
+        let has_failed = |part: &&Part| failed.contains(part.service());
         for part in started.iter().filter(|_| is_first).filter(has_failed) {
             if let Some(engine) = nodes.engine(part.node) {
                 stop_failed(engine, &part.id, &part.settings).await;

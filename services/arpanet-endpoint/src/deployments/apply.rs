@@ -17,6 +17,7 @@ use super::{
     Events, check_not_composed, disk_limits, images, invalid, protection, provisions,
     spawn_operation, state,
 };
+use crate::model::directives::named_services;
 use crate::model::{
     Caller, CallerKind, NUMBER_MARK, ReleaseKind, RevisionNotes, StoredRevision, policy,
     revision_of, stores_data,
@@ -25,6 +26,7 @@ use crate::services::Services;
 use crate::services::replacement::listing;
 use crate::services::revisions::failures::{self, NewFailure};
 use crate::services::revisions::releases::NewRelease;
+use crate::services::urls::closed_ports;
 use crate::services::urls::routes::Routes;
 use crate::transport::{Site, store};
 use crate::volumes::location;
@@ -233,6 +235,14 @@ async fn run(
     warnings.extend(warn_about_egress(&site, valid));
     let stays_stopped = valid.spec.replicas == 0
         || (request.keep_stopped && desired.current().is_some() && desired.is_stopped());
+    let directives = valid.spec.caddy.as_deref().unwrap_or_default();
+    let is_own = |(name, _): &(String, u16)| name.eq_ignore_ascii_case(&valid.name);
+    let (own_ports, other_ports): (Vec<_>, Vec<_>) =
+        named_services(directives).into_iter().partition(is_own);
+    if let Some(turn) = turn.as_ref().filter(|_| !stays_stopped) {
+        turn.prepare(Box::pin(wait_for_upstreams(&site, valid, other_ports)))
+            .await?;
+    }
     let routes = Routes::of(&rollout.services.inventories, &rollout.service);
     let mut applied = match &turn {
         _ if valid.spec.replicas == 0 => rollout.scale_to_zero(turn.as_ref()).await?,
@@ -247,6 +257,8 @@ async fn run(
             .await?;
         Box::pin(routes.wait_for_changes(&rollout.services.inventories)).await?;
         if !stays_stopped {
+            turn.confirm(Box::pin(wait_for_upstreams(&site, valid, own_ports)))
+                .await?;
             let protection = protection::wait(&rollout.services.inventories, valid);
             applied
                 .warnings
@@ -254,6 +266,21 @@ async fn run(
         }
     }
     Ok(applied)
+}
+
+/// Waits until services of the project listen at ports that the directives name. Their requests would otherwise get 502.
+async fn wait_for_upstreams(
+    site: &Site,
+    valid: &ValidSpec,
+    ports: Vec<(String, u16)>,
+) -> Result<()> {
+    let (user, nodes) = (valid.service().to_string(), site.nodes());
+    let hint = "correct its name, or apply that service first";
+    for (name, port) in ports {
+        let service = format!("{}/{name}", valid.project);
+        closed_ports::wait_for_upstream(&nodes, &user, &service, port, hint).await?;
+    }
+    Ok(())
 }
 
 /// Returns the warnings for a service whose volumes exist, once its replicas can fail over.

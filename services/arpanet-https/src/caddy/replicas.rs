@@ -51,7 +51,9 @@ impl LoadRequests {
         context: &Context,
         urls: impl Fn() -> Vec<UrlStatus>,
     ) -> Result<()> {
-        if urls().iter().any(|url| url.lacks_directives) {
+        // Without URLs, a certificate or a setting has changed. This node can have missed that write.
+        let changed = urls();
+        if changed.is_empty() || changed.iter().any(|url| url.lacks_directives) {
             context.secrets.sync().await;
         }
         let is_being_ordered = |url: &UrlStatus| {
@@ -192,11 +194,7 @@ impl Loader {
             context.secrets.sync().await;
         }
         let (state, applications) = (context.state(), Arc::clone(&view.applications));
-        let build = move || {
-            Ok(Bytes::from(
-                config::build(&state, &applications.urls, now()).to_string(),
-            ))
-        };
+        let build = move || config::build(&state, &applications.urls, now()).map(Bytes::from);
         let config = run_blocking(build).await?;
         let loads = replicas.into_iter().map(|(name, id)| {
             let (mut run, config) = (self.runs.remove(&id).unwrap_or_default(), config.clone());

@@ -41,6 +41,9 @@ pub struct UrlClaim {
     /// The [id](Self::directives_of) of its directives. Their text can be secret, so no record has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub directives: Option<String>,
+    /// Whether its directives might deny requests.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_access_rule: bool,
 }
 
 impl UrlClaim {
@@ -90,7 +93,8 @@ impl UrlClaim {
             .map_or(self.port, |(_, port)| *port)
     }
 
-    fn protocol_of(&self, url: &Url) -> UrlProtocol {
+    /// Returns the protocol by which the proxy connects for one of its URLs.
+    pub fn protocol_of(&self, url: &Url) -> UrlProtocol {
         let port = self.port_of(url);
         let found = self.protocols.iter().find(|(own, _)| *own == port);
         found.map(|(_, protocol)| *protocol).unwrap_or_default()
@@ -178,6 +182,7 @@ pub fn url_table<'a>(
         let has_directives = claim.directives.is_some();
         (
             is_active(known),
+            claim.has_access_rule,
             has_directives,
             known.is_serving(),
             known.placed_at(),

@@ -9,6 +9,7 @@ use arpanet_core::ingress::Upstream;
 use arpanet_core::label;
 use tokio::time::{Instant, sleep};
 
+use super::diagnosis::find_wrong_protocol;
 use crate::docker::{Container, ContainerId, ContainerIdBuf, Labels, Status};
 use crate::error::{Error, Result};
 use crate::model::{
@@ -28,26 +29,33 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(15);
 const CONTAINER_INTERVAL: Duration = Duration::from_millis(500);
 
 peer_requests! {
-    /// Returns the first closed port behind the URLs of a container.
-    POST "urls/closed-port" since OPERATIONS: FindClosedPort(container: ContainerIdBuf) -> Option<ClosedPort>;
+    /// Returns the first closed port behind the URLs of a container. With `port`, it checks only that one, which directives name.
+    POST "urls/closed-port" since OPERATIONS: FindClosedPort(container: ContainerIdBuf; port: Option<u16>) -> Option<ClosedPort>;
 }
 
 /// Returns the first closed port behind the URLs of an inspected container of this node.
 pub(crate) async fn find(site: &Site, container: &Container) -> Option<ClosedPort> {
     let claim = UrlClaim::of(container.labels())?;
     let mut closed = find_among(site, container, claim.ports()).await;
-    // The default protocol needs no probe, which would appear in the log of each application.
-    for (port, protocol) in claim.protocols {
+    let by_port = BTreeMap::from_iter(claim.urls.iter().map(|url| (claim.port_of(url), url)));
+    for (port, url) in by_port {
         if closed.is_none() {
-            closed = super::diagnosis::find_wrong_protocol(site, container, port, protocol).await;
+            let protocol = claim.protocol_of(url);
+            closed = find_wrong_protocol(site, container, url, port, protocol).await;
         }
     }
     closed
 }
 
 /// Handles [`FindClosedPort`]. The ports that directives name count, too.
-pub(crate) async fn on_request(site: &Site, container: &Container) -> Option<ClosedPort> {
-    if let Some(closed) = find(site, container).await {
+pub(crate) async fn on_request(
+    site: &Site,
+    container: &Container,
+    port: Option<u16>,
+) -> Option<ClosedPort> {
+    if let Some(port) = port {
+        return find_among(site, container, [port].into()).await;
+    } else if let Some(closed) = find(site, container).await {
         return Some(closed);
     }
     let service = ServiceId::of(container.name(), container.labels());
@@ -76,6 +84,12 @@ fn named_ports(upstreams: &[Upstream], service: &ServiceId) -> BTreeSet<u16> {
         .collect()
 }
 
+/// Whether a container belongs to the service of an [`Upstream`].
+fn is_of(known: &ContainerSummary, service: &str) -> bool {
+    let own = ServiceId::of(&known.name, known.labels());
+    own.to_string().eq_ignore_ascii_case(service)
+}
+
 /// Returns the active containers of the service of an [`Upstream`] on reachable nodes.
 pub(crate) fn containers_of<'a>(
     nodes: &'a Nodes,
@@ -84,10 +98,8 @@ pub(crate) fn containers_of<'a>(
     let mut found = Vec::new();
     for node in nodes.iter() {
         for known in node.containers().filter(is_active) {
-            let name = ServiceId::of(&known.name, known.labels()).to_string();
-            if let Some(engine) = nodes
-                .engine(node.address)
-                .filter(|_| name.eq_ignore_ascii_case(service))
+            if let Some(engine) = nodes.engine(node.address)
+                && is_of(known, service)
             {
                 found.push((engine, known));
             }
@@ -102,6 +114,13 @@ pub(super) async fn find_among(
     container: &Container,
     ports: BTreeSet<u16>,
 ) -> Option<ClosedPort> {
+    if container.settings().owner().is_some() && !container.labels().has(label::URLS) {
+        return Some(ClosedPort::new(
+            *ports.first()?,
+            "is a sidecar, so the proxy cannot reach it by its own name".to_owned(),
+            "in the directives for Caddy, name the service whose network it uses".to_owned(),
+        ));
+    }
     // A process that has ended has no sockets.
     let sockets = Sockets::of_process(site, container.process()?).await;
     let sockets = sockets.unwrap_or_default();
@@ -157,12 +176,66 @@ fn describe(all_labels: Labels<'_>, port: u16, sockets: &Sockets) -> ClosedPort 
 /// # Errors
 /// A conflict if it crashes for good, or misses its [time limit](readiness::time_limit). A stop and the loss of its node are no errors.
 pub(crate) async fn wait_until_open(engine: &Engine, id: &ContainerId) -> Result<()> {
+    wait_for_ports(engine, id, None).await
+}
+
+/// Waits until the active containers of a service listen at a port that the directives of `user` name.
+///
+/// # Errors
+/// Those of [`wait_until_open`], and a conflict with this hint if none of its containers runs.
+pub(crate) async fn wait_for_upstream(
+    nodes: &Nodes,
+    user: &str,
+    service: &str,
+    port: u16,
+    hint: &str,
+) -> Result<()> {
+    let mut has_active = false;
+    for node in nodes.iter() {
+        for known in node.containers().filter(|known| is_of(known, service)) {
+            let Some(engine) = nodes.engine(node.address) else {
+                has_active |= is_active(&known);
+                continue;
+            };
+            // The inventories can lag behind a start.
+            let runs = |container: Container| container.status() == Status::Running;
+            if is_active(&known)
+                || (!known.place().is_retired() && engine.inspect(&known.id).await.is_ok_and(runs))
+            {
+                has_active = true;
+                wait_for_ports(engine, &known.id, Some(port)).await?;
+            }
+        }
+    }
+    if has_active {
+        return Ok(());
+    }
+    let message = format!(
+        "the directives of {user} name the service {service}, which has no container that runs"
+    );
+    Err(Error::conflict(message).with_hint(format!("{hint}; another host needs its full name")))
+}
+
+/// Same as [`wait_for_upstream`], for all services that the directives of a container of Compose name.
+pub(crate) async fn wait_for_upstreams(
+    nodes: &Nodes,
+    user: &str,
+    upstreams: &[Upstream],
+) -> Result<()> {
+    let hint = "use the name of a service in the same compose file, and start both together";
+    for upstream in upstreams {
+        wait_for_upstream(nodes, user, &upstream.service, upstream.port, hint).await?;
+    }
+    Ok(())
+}
+
+async fn wait_for_ports(engine: &Engine, id: &ContainerId, only_port: Option<u16>) -> Result<()> {
     let started = Instant::now();
     loop {
         let Ok(container) = engine.inspect(id).await else {
             return Ok(());
         };
-        let Ok(closed) = engine.ask(FindClosedPort::with(id)).await else {
+        let Ok(closed) = engine.ask(FindClosedPort::with(id, &only_port)).await else {
             return Ok(());
         };
         let (status, defect) = (container.status(), Defect::of(&container, false));
@@ -257,18 +330,7 @@ impl WatchedRun {
             if container.status() != Status::Running {
                 return Ok(());
             }
-            closed = match ports
-                .first()
-                .filter(|_| container.settings().owner().is_some())
-            {
-                Some(port) => Some(ClosedPort::new(
-                    *port,
-                    "is a sidecar, so the proxy cannot reach it by its own name".to_owned(),
-                    "in the directives for Caddy, name the service whose network it uses"
-                        .to_owned(),
-                )),
-                None => find_among(site, &container, ports).await,
-            };
+            closed = find_among(site, &container, ports).await;
             let is_starting = self.process.is_none()
                 && self.first_seen.elapsed() < readiness::time_limit(&container);
             if closed.is_none() {

@@ -24,9 +24,7 @@ use crate::decisions::steps::{Action, Situation};
 use crate::files::FileBundle;
 use crate::images::ClusterImage;
 use crate::inventory::Inventories;
-use crate::model::{
-    AnyContainer, DesiredState, Member, Order, Place, RunState, ServiceId, StoredRevision,
-};
+use crate::model::{DesiredState, Member, Order, Place, RunState, ServiceId, StoredRevision};
 use crate::services::creation::{self, Created};
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::{listing, members, monitor, readiness, sidecars};

@@ -173,11 +173,19 @@ async fn a_member_returns_only_while_the_others_are_ready_and_have_a_leader() {
             .set_unhealthy(&id, is_unhealthy);
     };
     for (leaders, is_unhealthy) in [(0, false), (2, false), (1, true), (1, false)] {
-        assert_eq!(host_of(&cluster, "three"), None);
-        set_unhealthy(is_unhealthy);
+        // On the way from no leader to two, the group has one for a moment.
+        set_unhealthy(true);
         cluster.set_leading("shop-one-1", leaders > 0);
         cluster.set_leading("shop-two-1", leaders > 1);
+        wait(5).await;
+        set_unhealthy(is_unhealthy);
         wait(60).await;
+        let has_returned = host_of(&cluster, "three").is_some();
+        assert_eq!(
+            has_returned,
+            leaders == 1 && !is_unhealthy,
+            "{leaders} {is_unhealthy}"
+        );
     }
     assert_eq!(hosts_of_members(&cluster).len(), 3);
     assert_eq!(cluster.status(standby).await, "");

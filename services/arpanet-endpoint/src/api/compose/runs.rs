@@ -80,7 +80,7 @@ impl Runs {
         }
     }
 
-    /// Whether a run has skipped the missing member with this id.
+    /// Whether a run has skipped the missing member with this id or temporary name.
     pub(in crate::api) fn has_skipped(&self, client: Client, id: &str) -> bool {
         client.is_compose() && self.skipped_members.get(&(client, id.to_owned())).is_some()
     }

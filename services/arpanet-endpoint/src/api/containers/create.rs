@@ -121,6 +121,8 @@ async fn skip_member(
     {
         let skipped = &api.commands.runs.skipped_members;
         skipped.insert((client, id.to_string()), ());
+        // Compose 2 renames a successor by its temporary name.
+        skipped.insert((client, request.name.to_string()), ());
         let warning = format!("{name} was not created, and stays missing: {error}");
         return Ok(json!({"Id": id, "Warnings": [warning]}));
     }

@@ -84,10 +84,42 @@ fn keeps_its_majority(compose: Compose, with_failures: bool) {
     project.run("node2", "docker compose up -d");
     assert!(all().len() == 3 && all().is_disjoint(&earlier));
     assert!(!writes(&project).contains(&"failed".to_owned()));
-    if !with_failures {
-        return;
+    waits_for_a_label(&project);
+    if with_failures {
+        survives_each_host(&project);
     }
 
+    // Without a free host, the other members can still be deployed.
+    lab.cut("node3");
+    wait_for_success(|| lab.try_arpanet2("node1", "forget node3 --yes"));
+    let output = project.run("node1", "docker compose up -d 2>&1");
+    assert_contains(&output, &["was not created, and stays missing"]);
+    assert!(!output.contains("Started"), "{output}");
+    assert_eq!(members_by_host(&project)[..2], [1; 2]);
+}
+
+/// `up --wait` returns only when the check of the label `arpanet.check` passes.
+fn waits_for_a_label(project: &Project) {
+    let file = r#"
+name: checked
+services:
+  slow:
+    image: arpanet2-lab
+    init: true
+    command: sh -c "sleep 5; touch /ready; sleep 600"
+    labels: {arpanet.check: "cmd:test -e /ready", arpanet.check.interval: 500ms}
+"#;
+    std::fs::write(project.path("checked.yaml"), file).unwrap();
+    for command in ["up -d --wait", "exec -T slow test -e /ready", "down"] {
+        project.run(
+            "node1",
+            &format!("docker compose -f checked.yaml {command}"),
+        );
+    }
+}
+
+fn survives_each_host(project: &Project) {
+    let lab = &project.lab;
     for (lost, other) in [("node1", "node2"), ("node2", "node3"), ("node3", "node1")] {
         lab.cut(lost);
         let member = MEMBERS
@@ -109,7 +141,7 @@ fn keeps_its_majority(compose: Compose, with_failures: bool) {
         });
     }
 
-    let count = writes(&project).len();
+    let count = writes(project).len();
     let drain = lab.arpanet2(
         "node1",
         "drain node3 --move --volumes --may-stay etcd,writer",
@@ -118,17 +150,9 @@ fn keeps_its_majority(compose: Compose, with_failures: bool) {
         &drain,
         &["has another member of the group etcd", "is drained"],
     );
-    assert!(!writes(&project)[count..].contains(&"failed".to_owned()));
-    assert_eq!(members_by_host(&project), [1; 3]);
+    assert!(!writes(project)[count..].contains(&"failed".to_owned()));
+    assert_eq!(members_by_host(project), [1; 3]);
     lab.arpanet2("node1", "undrain node3");
-
-    // Without a free host, the other members can still be deployed.
-    lab.cut("node3");
-    wait_for_success(|| lab.try_arpanet2("node1", "forget node3 --yes"));
-    let output = project.run("node1", "docker compose up -d 2>&1");
-    assert_contains(&output, &["was not created, and stays missing"]);
-    assert!(!output.contains("Started"), "{output}");
-    assert_eq!(members_by_host(&project)[..2], [1; 2]);
 }
 
 #[arpanet_live::needs(docker, current-docker, conda)]

@@ -5,7 +5,7 @@
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
-use crate::conventions::group_name;
+use crate::conventions::{group_host_name, group_name};
 use crate::{AppAddr, ContainerName, NodeAddr};
 
 /// The running containers of a project that have a leader check, and the same label `arpanet.group`.
@@ -73,6 +73,12 @@ impl Group {
     #[must_use]
     pub fn name(&self) -> String {
         group_name(&self.id)
+    }
+
+    /// Returns its name in DNS.
+    #[must_use]
+    pub fn host_name(&self) -> &str {
+        group_host_name(&self.id)
     }
 
     /// Iterates over the members that pass their leader checks.

@@ -10,7 +10,6 @@ use tokio::time::Instant;
 use super::record::MemberRecord;
 use crate::cluster::claims::ClaimIndex;
 use crate::cluster::records::record;
-use crate::conventions::group_host_name;
 use crate::discovery::{Health, Instance, Record};
 use crate::leadership::{Group, GroupMember, MemberRole};
 use crate::{AppAddr, AppNet, NodeAddr};
@@ -42,7 +41,7 @@ impl GroupEntry {
         addr: AppAddr,
         network: Option<&str>,
     ) -> Option<Instance> {
-        let (node, ip, name) = (member.node, addr.ip(), group_host_name(&self.group.id));
+        let (node, ip, name) = (member.node, addr.ip(), self.group.host_name());
         let id = format!("{node}:{}:{ip}:grp", member.container)
             .parse()
             .ok()?;

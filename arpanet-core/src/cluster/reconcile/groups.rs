@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::applied::ContainerPass;
+use super::applied::AppliedContainers;
 use super::report::ReconcileReport;
 use super::writes::Replacement;
 use crate::Result;
@@ -15,56 +15,51 @@ use crate::cluster::records::record;
 /// Time in which DNS gets the new leader, and a client that has just resolved the former one connects to it.
 const RESET_DELAY: Duration = Duration::from_millis(100);
 
-impl ContainerPass<'_> {
-    /// Derives the leaders from the latest checks and records.
-    pub(super) fn update_groups(&self) {
-        let view = &mut *self.node.view();
-        let local = describe_members(&view.traffic(), |name, addr| {
-            self.applied.has_lost(name, addr)
-        });
-        let networks = &view.networks.table;
-        let network_name = |net| Some(networks.default_at(net)?.name.as_str());
-        if (view.groups).update(self.node.addr, local, &view.claims, network_name) {
-            view.ingress.mark_changed();
-        }
+/// Derives the leaders from the latest checks and records.
+pub(super) fn update_groups(node: &NodeContext, applied: &AppliedContainers) {
+    let view = &mut *node.view();
+    let local = describe_members(&view.traffic(), |name, addr| applied.has_lost(name, addr));
+    let networks = &view.networks.table;
+    let network_name = |net| Some(networks.default_at(net)?.name.as_str());
+    if (view.groups).update(node.addr, local, &view.claims, network_name) {
+        view.ingress.mark_changed();
     }
+}
 
-    /// Must follow the reconciliation of ingress, so that a client reaches the new leader after its reset.
-    pub(super) async fn reconcile_groups(
-        &mut self,
-        former: &mut FormerLeaders,
-        report: &mut ReconcileReport,
-    ) {
-        let (resets, is_waiting) = {
-            let view = self.node.view();
-            former.take_due(&view.groups, &view.claims)
-        };
-        report.needs_retry |= is_waiting;
-        // Publishing can wait for a node that has just died.
-        let node = self.node;
-        let (result, ()) = tokio::join!(
-            reset_connections(node, resets),
-            self.publish_members(report)
-        );
-        report.add_result(result);
-    }
+/// Must follow the reconciliation of ingress, so that a client reaches the new leader after its reset.
+pub(super) async fn reconcile_groups(
+    node: &NodeContext,
+    applied: &mut AppliedContainers,
+    former: &mut FormerLeaders,
+    report: &mut ReconcileReport,
+) {
+    let (resets, is_waiting) = {
+        let view = node.view();
+        former.take_due(&view.groups, &view.claims)
+    };
+    report.needs_retry |= is_waiting;
+    // Publishing can wait for a node that has just died.
+    let (result, ()) = tokio::join!(
+        reset_connections(node, resets),
+        publish_members(node, applied, report)
+    );
+    report.add_result(result);
+}
 
-    async fn publish_members(&mut self, report: &mut ReconcileReport) {
-        if self.node.lacks_containers() || !self.node.discovery.capabilities().records {
-            return;
-        }
-        let records = self.node.view().groups.local_records().clone();
-        let mut writes = Replacement::default();
-        report.add_result(writes.set_records(
-            self.node,
-            self.applied,
-            record::MEMBER_PREFIX,
-            &records,
-        ));
-        // A leader whose lowest address has changed must not count twice.
-        self.write(writes.removals, report).await;
-        self.write(writes.additions, report).await;
+async fn publish_members(
+    node: &NodeContext,
+    applied: &mut AppliedContainers,
+    report: &mut ReconcileReport,
+) {
+    if node.lacks_containers() || !node.discovery.capabilities().records {
+        return;
     }
+    let records = node.view().groups.local_records().clone();
+    let mut writes = Replacement::default();
+    report.add_result(writes.set_records(node, applied, record::MEMBER_PREFIX, &records));
+    // A leader whose lowest address has changed must not count twice.
+    writes.removals.send(node, applied, report).await;
+    writes.additions.send(node, applied, report).await;
 }
 
 async fn reset_connections(node: &NodeContext, resets: Vec<Reset>) -> Result<()> {

@@ -1,6 +1,7 @@
 //! Applies the public ports to the overlay, and publishes those of this node's containers.
 
 use super::applied::{AppliedContainers, ContainerPass};
+use super::groups::update_groups;
 use super::ingress_monitor::publish_ingress_problems;
 use super::report::ReconcileReport;
 use super::writes::Replacement;
@@ -39,7 +40,7 @@ impl ContainerPass<'_> {
         report: &mut ReconcileReport,
         mut writes: Replacement,
     ) {
-        self.update_groups();
+        update_groups(self.node, self.applied);
         let mut result = None;
         if let Some(plan) = self.changed_plan(report) {
             self.applied.is_ingress_current = false;

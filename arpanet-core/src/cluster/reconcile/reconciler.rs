@@ -8,6 +8,7 @@ use tokio::sync::{broadcast, watch};
 use super::applied::{AppliedContainers, ContainerPass};
 use super::check_runner::CheckRunner;
 use super::containers::remove_failed_container;
+use super::groups::reconcile_groups;
 use super::lost_addresses::AppliedLosses;
 use super::peers::{AppliedPeers, PeerSignals};
 use super::ranges::AppliedRanges;
@@ -95,9 +96,8 @@ impl Reconciler {
         containers
             .reconcile_ingress(&mut report, Replacement::default())
             .await;
-        containers
-            .reconcile_groups(&mut applied.former_leaders, &mut report)
-            .await;
+        let former_leaders = &mut applied.former_leaders;
+        reconcile_groups(node, &mut applied.containers, former_leaders, &mut report).await;
         applied
             .redirects
             .reconcile(node, &mut applied.containers, &mut report)

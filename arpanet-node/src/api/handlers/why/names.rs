@@ -2,7 +2,6 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use arpanet_core::conventions::group_host_name;
 use arpanet_core::discovery::{Health, Instance, MemberState, NameForm};
 use arpanet_core::leadership::{GroupMember, Leadership};
 use arpanet_core::why::{self, StepOutcome, TraceStage, TraceStep};
@@ -156,9 +155,8 @@ impl<'a> TargetName<'a> {
                 .map(|addr| addr.ip())
         };
         let group = self.state.cluster.groups().into_iter().find(|group| {
-            let host_name = group_host_name(&group.id);
             let name = self.short.split('.').next().unwrap_or_default();
-            host_name.eq_ignore_ascii_case(name)
+            group.host_name().eq_ignore_ascii_case(name)
                 && (group.members.iter().filter_map(ip_of))
                     .any(|ip| self.instances.iter().any(|one| one.ip == ip))
         })?;

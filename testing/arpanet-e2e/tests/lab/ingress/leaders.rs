@@ -87,11 +87,14 @@ fn the_name_the_ports_and_the_connections_follow_the_leader() {
     );
     assert_contains(
         &lab.arpanet2("node1", "why app db:80"),
-        &["db3 on node 0.3 leads the group db"],
+        &["db3 on node3 leads the group db"],
     );
 
     // The former leader cannot send a reset itself.
     let of_clients = open_connections(2);
+    lab.restart_agent("node3");
+    wait_for_leader(Some(2));
+    of_clients.iter().for_each(|stream| echo(stream, 100));
     lab.cut("node3");
     wait_for_leader(None);
     set_leading(1, true);

@@ -51,7 +51,7 @@ impl Loss {
         let (catalog, mut members, mut loss) = (context.catalog(), data.members(), Self::default());
         members.retain(|member| member.node != node);
         let (mut projects, mut volumes) = (BTreeMap::<_, BTreeMap<_, _>>::new(), BTreeSet::new());
-        let subjects = data.subjects();
+        let (subjects, replaced) = (data.subjects(), data.replaced_members(node));
         let is_back = |name: &str| {
             subjects
                 .iter()
@@ -68,8 +68,8 @@ impl Loss {
             };
             // The other members of a group have later data than its backups.
             let is_group = (history.holder.as_ref()).is_some_and(|holder| holder.member.is_some());
-            if history.backups.is_empty() || is_group || context.led_group_of(data, name).is_some()
-            {
+            let is_member = replaced.contains(name) || context.led_group_of(data, name).is_some();
+            if history.backups.is_empty() || is_group || is_member {
                 continue;
             } else if let Err(error) = choice::candidates(context, name, &history, true) {
                 loss.obstacles.insert(name.clone(), error);

@@ -46,18 +46,24 @@ impl DataAccess {
         all.flat_map(|lost| lost.owners).collect()
     }
 
+    /// Returns the members that the cluster creates again by itself after the loss of a node. Their groups have their data.
+    #[must_use]
+    pub fn replaced_members(&self, node: NodeAddr) -> BTreeSet<String> {
+        let vanished = self.services.inventories.vanished();
+        let nodes = self.services.site.nodes();
+        let gone = vanished.iter().map(|lost| &lost.container);
+        gone.chain(nodes.containers_on(node))
+            .filter(|known| policy::replaces_members(known.labels()) == Ok(true))
+            .map(|known| known.unit().to_string())
+            .collect()
+    }
+
     /// Returns the services that the loss of a node takes replicas from. After its removal, those are all that lack any.
     #[must_use]
     pub fn services_lost_with(&self, node: NodeAddr) -> Vec<String> {
         let (inventories, nodes) = (&self.services.inventories, self.services.site.nodes());
-        let (mut all, vanished) = (inventories.all_desired(), inventories.vanished());
-        // The cluster creates these members again by itself, and their groups have their data.
-        let gone = vanished.iter().map(|lost| &lost.container);
-        for known in gone.chain(nodes.containers_on(node)) {
-            if policy::replaces_members(known.labels()) == Ok(true) {
-                all.remove(&known.unit().to_string());
-            }
-        }
+        let (mut all, replaced) = (inventories.all_desired(), self.replaced_members(node));
+        all.retain(|name, _| !replaced.contains(name));
         all.retain(|_, desired| {
             let mut replicas = inventories.replicas_of(&nodes, &desired.service());
             if nodes.has(node) {

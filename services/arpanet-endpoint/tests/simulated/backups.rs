@@ -37,7 +37,7 @@ impl SimulatedCluster {
                     .find(container)
                     .is_some_and(|it| it.is_running())
         };
-        (0..3)
+        (0..self.hosts.len())
             .find(runs)
             .unwrap_or_else(|| panic!("{container} does not run"))
     }

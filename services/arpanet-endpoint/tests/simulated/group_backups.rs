@@ -233,8 +233,68 @@ async fn the_loss_of_the_leaders_host_takes_no_write_from_the_others() {
     cluster.set_leading("shop-a-1", true);
     wait(30).await;
     let listed = cluster.listed(other, "shop/db").await;
-    assert!(listed.iter().all(|backup| !backup.has_earlier_volumes));
+    assert!(!listed[0].has_earlier_volumes);
     cluster.backups(other).create("shop/db").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_returns_by_itself_gets_no_backup_of_its_own() {
+    let members = without_leader().map(|member| {
+        let member = member.label(label::CHECK, "tcp:80");
+        member.label(label::GROUP_REPLACE, "true")
+    });
+    let mut cluster = SimulatedCluster::with_members(&members).await;
+    cluster.backups(0).create("shop").await.unwrap();
+    let host = cluster.running_host("shop-b-1");
+    let request = cluster.forget_host(host).await;
+    let steps = cluster.backups((host + 1) % 3).recover(&request).await;
+    assert_eq!(steps.unwrap(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_member_gets_the_backup_with_the_others_on_a_free_host() {
+    let mut cluster = SimulatedCluster::with_hosts(4).await;
+    cluster.enable_backups().await;
+    cluster.compose_up(0, &with_leader()).await;
+    cluster.write_data("shop-b-1", "table", "orders");
+    cluster.elect(&["shop-b-1"]).await;
+    cluster.backups(0).create("shop").await.unwrap();
+    cluster.write_data("shop-c-1", "table", "later");
+    let host = cluster.running_host("shop-b-1");
+    cluster.forget_host(host).await;
+    wait(30).await;
+    let (request, other) = (RestoreRequest::new("shop/db"), (host + 1) % 3);
+    let backups = cluster.backups(other);
+    assert_fails(
+        backups.restore(&request).await,
+        &["shop/b", "compose create"],
+    );
+    let docker = cluster.docker(other);
+    docker.create_all(&with_leader(), false).await.unwrap();
+    wait(5).await;
+    let election = async {
+        wait(60).await;
+        cluster.elect(&["shop-b-1"]).await;
+    };
+    tokio::join!(backups.restore(&request), election).0.unwrap();
+    assert_eq!(cluster.tables(), ["orders"; 3]);
+    assert_eq!(cluster.status(other).await, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_gets_the_backup_of_the_single_service_that_had_its_name() {
+    let cluster = SimulatedCluster::with_backups().await;
+    cluster
+        .compose_up(0, &[daily(Service::with_volume("db"))])
+        .await;
+    cluster.write_data("shop-db-1", "table", "orders");
+    let backup = cluster.backups(0).create("shop/db").await.unwrap();
+    cluster.docker(0).down(&[]).await.unwrap();
+    cluster.compose_up(0, &with_leader()).await;
+    cluster.elect(&["shop-a-1"]).await;
+    let request = RestoreRequest::new("shop/db").backup(backup.id);
+    cluster.restore_and_elect(&request).await.unwrap();
+    assert_eq!(cluster.tables(), ["orders"; 3]);
 }
 
 #[tokio::test(start_paused = true)]

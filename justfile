@@ -155,6 +155,10 @@ chaos-lab SEED="1" STEPS="120":
 chaos-engines SEED="1" STEPS="48":
     ARPANET_LIVE=root,docker ARPANET_CHAOS_LAB={{SEED}}:{{STEPS}} {{lab}} chaos::engines -- --nocapture
 
+# Fails, patches and replaces the hosts of examples/postgres in COUNT random orders, and prints the pauses of writes. Needs root and `eval "$(.ci/downloads)"`.
+chaos-postgres SEED="1" COUNT="10":
+    ARPANET_LIVE=root,docker,current-docker,clients,conda,python ARPANET_CHAOS={{SEED}}:{{COUNT}} {{lab}} postgres::sequences -- --nocapture
+
 # Starts a container on each of 1,000 simulated nodes with the real cluster logic.
 simulate-1000:
     cargo test --release -p arpanet-core --test integration many_nodes -- --ignored

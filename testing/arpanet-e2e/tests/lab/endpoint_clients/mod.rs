@@ -38,6 +38,7 @@ mod load;
 mod local_projects;
 mod manual;
 mod ports;
+mod postgres;
 pub(crate) mod project;
 mod proxies;
 mod prunes;

@@ -1,0 +1,42 @@
+# member.py adds the member's name and addresses. The password is in PGPASSWORD, because Patroni's own setting fails on `$$`.
+scope: db
+log: {deduplicate_heartbeat_logs: true}
+etcd3: {hosts: "127.0.0.1:2379", use_proxies: true}
+restapi:
+  listen: 0.0.0.0:8008
+  # Only members may request changes, such as a switchover.
+  allowlist: [127.0.0.1]
+  allowlist_include_members: true
+
+bootstrap:
+  # These settings apply to a new database. Change them later with `patronictl edit-config`.
+  dcs:
+    # The shortest lease that Patroni accepts. It must cover loop_wait + 2 * retry_timeout.
+    ttl: 20
+    loop_wait: 1
+    retry_timeout: 9
+    # A commit waits for a standby, even if none is up, and only that standby can take over.
+    synchronous_mode: true
+    synchronous_mode_strict: true
+    # That standby has every acknowledged write. The default of 1 MB would keep it from taking over during a bulk load.
+    maximum_lag_on_failover: 1000000000000
+    postgresql:
+      use_pg_rewind: true
+      remove_data_directory_on_rewind_failure: true
+
+postgresql:
+  listen: 0.0.0.0:5432
+  data_dir: /var/lib/postgresql/pgdata
+  use_unix_socket: true
+  use_unix_socket_repl: true
+  authentication:
+    superuser: {username: postgres}
+    replication: {username: postgres}
+  basebackup: {checkpoint: fast}
+  pg_hba:
+    - local all,replication all trust
+    - host all,replication all all scram-sha-256
+  parameters:
+    unix_socket_directories: /var/run/postgresql
+    # Commits wait this long for a synchronous standby whose host has died, until the other standby replaces it.
+    wal_sender_timeout: 10s

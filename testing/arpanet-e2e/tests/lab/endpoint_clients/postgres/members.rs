@@ -13,7 +13,7 @@ const FIRST_ORDER: &str = "create table orders (item text); insert into orders v
 impl Database {
     /// Empties the volume of a stopped member.
     fn empty(&self, member: &str) {
-        let remove = "find /data -mindepth 1 -delete";
+        let remove = "sh -c 'rm -r /data/*'";
         self.run(
             "node1",
             &format!("docker run --rm -v shop_{member}:/data arpanet2-lab {remove}"),

@@ -53,6 +53,8 @@ impl Database {
         let project = Project::with_cluster(compose, lab);
         std::fs::write(project.path("compose.yaml"), guide("yaml include")).unwrap();
         std::fs::write(project.path("password"), PASSWORD).unwrap();
+        // A scheduled backup that meets a failure would remain a problem until its next attempt.
+        std::fs::write(project.path(".env"), "DB_BACKUP=off\n").unwrap();
 
         let image = base_image();
         let [python, etcd] = ["ARPANET_PYTHON", "ARPANET_ETCD"].map(|name| {
@@ -69,9 +71,7 @@ impl Database {
             let load = "env -u DOCKER_HOST docker load -i image.tar";
             project.run(&format!("node{number}"), load);
         }
-        for host in HOSTS {
-            super::backups::import_restic(&project.lab, host);
-        }
+        super::backups::import_restic(&project.lab, "node1");
         let hosts = HOSTS.to_vec();
         Self { project, hosts }
     }

@@ -162,7 +162,6 @@ impl Sequence {
             let (forget, _) = commands.split_once("arpanet2 add-host").unwrap();
             database.run(operator, &forget.replace("node3", &format!("{host} --yes")));
             lab.arpanet2(SPARE, &format!("server 0.4 Apples 0.{number} {address}"));
-            super::super::backups::import_restic(lab, SPARE);
             database.wait_until_whole();
         });
         wait_for_text("shop_default", || lab.docker_networks(SPARE));
@@ -171,6 +170,7 @@ impl Sequence {
         self.measure("return of the forgotten host", &others, || {
             // The node learns that it was removed, so its start can fail.
             lab.try_start_with_agent(host);
+            self.writers.wait_for_writes(&others);
             let member = || database.member_on(host);
             wait_for_within("the old member stops", TIMEOUT, member, Option::is_none);
             lab.power_off(host);

@@ -1,6 +1,5 @@
 //! Failures and maintenance in a random order lose no acknowledged write. The pauses of writes are printed.
 
-use std::thread;
 use std::time::{Duration, Instant};
 
 use arpanet_testkit::random_tests::for_each_seed;
@@ -82,16 +81,13 @@ impl Sequence {
 
     fn cut_power(&self) {
         let (lab, hosts) = (&self.database.project.lab, &self.database.hosts);
-        let on_all_hosts = |action: &(dyn Fn(&str) + Sync)| {
-            thread::scope(|threads| {
-                for host in hosts {
-                    threads.spawn(move || action(host));
-                }
-            });
-        };
         self.measure("power cut of all hosts", hosts, || {
-            on_all_hosts(&|host| lab.power_off(host));
-            on_all_hosts(&|host| lab.start_with_agent(host));
+            for host in hosts {
+                lab.power_off(host);
+            }
+            for host in hosts {
+                lab.start_with_agent(host);
+            }
         });
     }
 

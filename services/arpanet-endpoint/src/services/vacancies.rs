@@ -61,6 +61,11 @@ pub(crate) fn can_start_empty(
             .push((node, known));
     }
     others.remove(replica);
+    // A deploy that has removed the label has skipped the missing member.
+    let mut present = others.values().flatten();
+    if !present.any(|(_, known)| policy::replaces_members(known.labels()) == Ok(true)) {
+        return false;
+    }
     let vanished = inventories.vanished();
     let is_other_member = |lost: &dyn AnyContainer| {
         lost.labels().membership() == Some(group.as_str()) && lost.replica() != replica

@@ -153,6 +153,39 @@ async fn a_member_that_becomes_the_leader_during_a_deploy_goes_last() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_service_that_waits_for_the_leader_alone_starts_after_its_deploy() {
+    let mut project = chain();
+    project.push(Spec::server("web").after("one", Condition::Healthy));
+    let cluster = start(3, &project, "one").await;
+    let compose = Compose::new(&cluster, 1, false);
+    let up = with_programs(&cluster, compose.up(&project, 2));
+    let is_new = |service: &str| {
+        let mut all = all(&cluster).into_iter();
+        all.any(|own| {
+            service_of(&own) == service && text(&own, "version") == "2" && own.is_running()
+        })
+    };
+    let watch = async {
+        while !is_new("web") {
+            sleep(STEP).await;
+        }
+        assert!(is_new("one"));
+    };
+    tokio::join!(up, watch).0.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unhealthy_leader_keeps_running_while_another_member_is_unhealthy() {
+    let cluster = start(3, &members(), "one").await;
+    for name in ["shop-one-1", "shop-two-1"] {
+        cluster.with_container(name, |engine, id| engine.set_unhealthy(id, true));
+    }
+    wait(3).await;
+    let result = cluster.docker(0).act("restart", "shop-one-1").await;
+    assert_refused(result, &["shop-one-1 must keep running"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_leader_alone_is_deployed_without_a_wait_for_the_others() {
     let cluster = start(3, &members(), "one").await;
     let (compose, project) = (Compose::new(&cluster, 1, true), members());
@@ -312,6 +345,20 @@ async fn on_patch_day_each_member_stays_and_the_leader_hands_over_before_its_reb
             (elections, elections)
         );
     }
+    // Nothing elects a leader here.
+    let leader = cluster.node(0).groups()[0]
+        .leader()
+        .unwrap()
+        .container
+        .to_string();
+    let goal = cluster.evacuation(cluster.hosts_of(&leader)[0], None);
+    let lines = with_programs(&cluster, cluster.relocate(0, goal, false)).await;
+    assert!(
+        lines
+            .unwrap()
+            .contains("no other member has become the leader")
+    );
+    assert_eq!(versions(&cluster), "111");
     cluster.docker(0).act("stop", "shop-three-1").await.unwrap();
     let goal = cluster.evacuation(cluster.hosts_of("shop-one-1")[0], None);
     let lines = cluster.relocate(0, goal, false).await.unwrap();

@@ -138,6 +138,9 @@ async fn a_member_returns_empty_when_a_host_joins() {
             .starts_with("service shop/three is down")
     );
 
+    let drain = cluster.relocate(entry, cluster.evacuation(entry, None), false);
+    assert!(drain.await.unwrap().contains("shop-three-1 does not run"));
+
     add_empty_host(&mut cluster, lost, entry).await;
     wait(20).await;
     assert_eq!(cluster.append(lost, "shop-three-1", "new"), "new");

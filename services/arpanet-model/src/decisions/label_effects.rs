@@ -128,10 +128,8 @@ fn find_missing_condition(survey: &Survey, own: &BTreeMap<String, String>) -> Op
     } else if is_replaced && request.project.is_empty() {
         let condition = "outside of Compose and the service API".to_owned();
         (label::GROUP_REPLACE, condition)
-    } else if is_replaced && !has_check() && !has(label::LEADER) {
-        let (check, leader) = (label::CHECK, label::LEADER);
-        let condition =
-            format!("without a healthcheck, {check} or {leader}, which shows that the group works");
+    } else if is_replaced && !has_check() {
+        let condition = format!("without a healthcheck or the label {}", label::CHECK);
         (label::GROUP_REPLACE, condition)
     } else if has(label::SOCKET) && !request.mounts.iter().any(|mount| mount.is_docker_socket()) {
         (label::SOCKET, "without a mount of docker.sock".to_owned())

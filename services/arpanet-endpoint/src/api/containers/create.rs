@@ -123,7 +123,9 @@ async fn skip_member(
         skipped.insert((client, id.to_string()), ());
         // Compose 2 renames a successor by its temporary name.
         skipped.insert((client, request.name.to_string()), ());
-        let warning = format!("{name} was not created, and stays missing: {error}");
+        let warning = format!(
+            "{name} was not created, and stays missing. It keeps its earlier version until the first up after its return. The cause: {error}"
+        );
         return Ok(json!({"Id": id, "Warnings": [warning]}));
     }
     Err(error)

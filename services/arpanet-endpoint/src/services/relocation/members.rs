@@ -3,15 +3,17 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::NodeAddr;
+use tokio::time::{Instant, sleep};
 
-use crate::docker::{ContainerId, ContainerIdBuf};
+use crate::docker::{ContainerId, ContainerIdBuf, ContainerNameBuf};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary};
 use crate::services::replacement::groups::{self, Standing};
+use crate::services::replacement::readiness;
 use crate::services::start::Inspected;
 use crate::services::vacancies;
-use crate::transport::{Lease, Parameters, Verb};
+use crate::transport::{ClusterLock, Engine, Lease, Parameters, RETRY_INTERVAL, Verb};
 
 /// Returns the groups of some containers, in the order of their locks.
 fn groups_of(inventories: &Inventories, ids: &[ContainerIdBuf]) -> BTreeSet<String> {
@@ -55,10 +57,8 @@ pub(super) async fn check_again(
 
 /// Prepares a member for the reboot of its drained host. Returns whether it was the leader, and another member has taken over.
 ///
-/// A leader is restarted. It then hands over within seconds, whereas its group might notice the end of its host much later.
-///
 /// # Errors
-/// A conflict if another member is not ready, so that the group might not survive the reboot.
+/// A conflict if another member is missing or not ready, or none takes over. The group might then not survive the reboot.
 pub(super) async fn prepare_stay(inventories: &Inventories, id: &ContainerId) -> Result<bool> {
     let (site, nodes) = (&*inventories.site, inventories.site.nodes());
     let is_own = |known: &ContainerSummary| known.id == id;
@@ -67,22 +67,83 @@ pub(super) async fn prepare_stay(inventories: &Inventories, id: &ContainerId) ->
     let Some(group) = known.labels().membership() else {
         return Ok(false);
     };
-    let _turn = groups::take_turn(inventories, group, is_own).await?;
+    let Some(_turn) = groups::take_turn(inventories, group, is_own).await? else {
+        return Ok(false);
+    };
+    if let Some(other) = find_missing(inventories, group) {
+        let name = &known.name;
+        let message = format!("its group might not survive a reboot, because {other} does not run");
+        let hint =
+            format!("bring {other} back first; or stop {name} yourself, which skips this check");
+        return Err(Error::conflict(message).with_hint(hint));
+    }
     let has_successor = groups::members(inventories, &site.nodes(), group)
         .iter()
         .any(|(host, other)| host.address != node.address && groups::is_ready(host, other));
-    if !has_successor || groups::standing(site, is_own) != Standing::Leading {
+    let leads =
+        [Standing::Leading, Standing::FailingLeader].contains(&groups::standing(site, is_own));
+    if !has_successor || !leads {
         return Ok(false);
     }
     let engine = nodes.live_engine(node.address)?;
-    let container = engine.inspect(id).await?;
-    let leader = Inspected::new(inventories, engine, &container);
-    leader
-        .end_run(Verb::Restart, &Parameters::default())
-        .await?;
-    groups::wait_for_others(inventories, group, is_own).await?;
-    let roles = site.cluster.group(group);
-    Ok(roles
-        .leader()
-        .is_some_and(|leader| leader.node != node.address))
+    hand_over(inventories, engine, known, group)
+        .await
+        .map(|()| true)
+}
+
+/// Returns a member that is stopped, or was lost with its host. A deploy accepts that, because its stops are short.
+fn find_missing(inventories: &Inventories, group: &str) -> Option<ContainerNameBuf> {
+    let (nodes, vanished) = (inventories.site.nodes(), inventories.vanished());
+    let members = groups::members(inventories, &nodes, group);
+    let present = members.iter().map(|(_, known)| *known);
+    let gone = vanished.iter().map(|lost| &lost.container);
+    let gone = gone.filter(|lost| lost.labels().membership() == Some(group));
+    let is_missing = |known: &&ContainerSummary| {
+        let runs =
+            |other: &ContainerSummary| other.is_running && other.replica() == known.replica();
+        !present.clone().any(runs)
+    };
+    let missing = present.clone().chain(gone).find(is_missing);
+    missing.map(|known| known.replica().to_owned())
+}
+
+/// Stops a leader until another member leads. After a mere restart, it could be back before its group has noticed.
+async fn hand_over(
+    inventories: &Inventories,
+    engine: &Engine,
+    leader: &ContainerSummary,
+    group: &str,
+) -> Result<()> {
+    let (site, name) = (&*inventories.site, &leader.name);
+    // Neither a repair nor a prune may touch the stopped container.
+    let _lease = site.lock(ClusterLock::Service(leader.unit())).await?;
+    let container = engine.inspect(&leader.id).await?;
+    let _ = engine.keep(&leader.id).await;
+    let parameters = Parameters::default();
+    let live = Inspected::new(inventories, engine, &container);
+    live.end_run(Verb::Stop, &parameters).await?;
+    let has_new_leader = || {
+        let roles = site.cluster.group(group);
+        roles
+            .leader()
+            .is_some_and(|new| new.key != leader.key().as_str())
+    };
+    let since = Instant::now();
+    while !has_new_leader() && since.elapsed() < groups::ELECTION_TIME {
+        sleep(RETRY_INTERVAL).await;
+    }
+    let verdict = readiness::start_and_wait(inventories, engine, &leader.id).await?;
+    let _ = engine.announce(&[&leader.id]).await;
+    verdict.map_err(|cause| {
+        Error::conflict(format!("after its stop as the leader, {name} {cause}"))
+    })?;
+    if has_new_leader() {
+        return Ok(());
+    }
+    let message = format!(
+        "it was stopped for {:?}, and no other member has become the leader",
+        groups::ELECTION_TIME
+    );
+    Err(Error::conflict(message)
+        .with_hint("switch the leader with the tool of your database, and repeat the command"))
 }

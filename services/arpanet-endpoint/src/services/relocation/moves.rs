@@ -29,7 +29,7 @@ use crate::transport::{ClusterLock, Engine, RETRY_INTERVAL, Site, peer_requests}
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 const ENGINE_START_TIME: Duration = Duration::from_secs(20);
 const HOOK_WARNING: &str = "loses the effects of its post_start hook";
-const HANDOVER_NOTE: &str = "; it was the leader, and has handed over by a restart";
+const HANDOVER_NOTE: &str = "; it was the leader, and has handed over to another member";
 
 peer_requests! {
     /// Copies the images of a container without data to a `node`, and returns the request for its successor there.

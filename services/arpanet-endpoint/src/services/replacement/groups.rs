@@ -20,7 +20,7 @@ use crate::transport::{ClusterLock, Lease, Node, Nodes, RETRY_INTERVAL, Site};
 /// The time in which the requests arrive that a client sends for all members at once.
 pub(crate) const ARRIVAL_TIME: Duration = Duration::from_secs(1);
 /// The time in which ready members elect a leader, even if they must wait for the end of its lease.
-const ELECTION_TIME: Duration = Duration::from_secs(30);
+pub(crate) const ELECTION_TIME: Duration = Duration::from_secs(30);
 
 /// Works like [`driver::deploy`]. For a member of a group, it also waits for its turn, and until it is ready.
 ///
@@ -105,6 +105,8 @@ async fn watch_on_data(
 pub(crate) enum Standing {
     /// It is missing, stopped or broken. The others wait for it.
     Down,
+    /// It fails its health check, but still gets the writes. So it stops only while the others are ready.
+    FailingLeader,
     Serving,
     /// Each stop of a leader interrupts the writes, so it should be the last one.
     Leading,
@@ -113,17 +115,21 @@ pub(crate) enum Standing {
 /// Returns the highest standing of the containers for which `is_own` is true.
 pub(crate) fn standing(site: &Site, is_own: impl Fn(&ContainerSummary) -> bool) -> Standing {
     let nodes = site.nodes();
-    let serving = nodes
-        .containers()
-        .filter(|known| is_own(known) && serves(known));
-    let of_container = |known: &ContainerSummary| {
-        let group = known.labels().led_group().map(|id| site.cluster.group(id));
-        match group.as_ref().and_then(|group| group.leader()) {
-            Some(leader) if leader.key == known.key().as_str() => Standing::Leading,
-            _ => Standing::Serving,
-        }
-    };
-    serving.map(of_container).max().unwrap_or(Standing::Down)
+    let own = nodes.containers().filter(|known| is_own(known));
+    let highest = own.map(|known| standing_of(site, known)).max();
+    highest.unwrap_or(Standing::Down)
+}
+
+fn standing_of(site: &Site, known: &ContainerSummary) -> Standing {
+    let group = known.labels().led_group().map(|id| site.cluster.group(id));
+    let leader = group.as_ref().and_then(|group| group.leader());
+    let leads = known.is_serving() && leader.is_some_and(|own| own.key == known.key().as_str());
+    match (serves(known), leads) {
+        (false, false) => Standing::Down,
+        (false, true) => Standing::FailingLeader,
+        (true, false) => Standing::Serving,
+        (true, true) => Standing::Leading,
+    }
 }
 
 fn serves(known: &ContainerSummary) -> bool {
@@ -244,7 +250,7 @@ fn find_serving(
     let nodes = site.nodes();
     let own = nodes
         .containers()
-        .find(|known| is_own(known) && serves(known));
+        .find(|known| is_own(known) && standing_of(site, known) != Standing::Down);
     own.map(|known| known.name.clone())
 }
 

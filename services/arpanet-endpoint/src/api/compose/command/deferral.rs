@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::journal::{Journal, Part, Progress};
 use super::{Command, Commands, POLL_INTERVAL};
 use crate::api::compose::Client;
-use crate::docker::{Container, ContainerName, Status};
+use crate::docker::{Container, ContainerName, Status, labels};
 use crate::error::{Error, Result};
 use crate::model::{AnyContainer, Caller, Generation, Place};
 use crate::services::replacement::groups;
@@ -31,6 +31,23 @@ impl Journal {
                 && Caller::of(part.labels()) == self.starting_run
                 && self.created.iter().any(|new| new.id == part.id)
         });
+        coming
+    }
+
+    /// Same as [`coming_peers`](Self::coming_peers), but empty if another service would start on the member's earlier version meanwhile.
+    fn awaited_peers(&self, nodes: &Nodes, member: &Container) -> Vec<&Part> {
+        let coming = self.coming_peers(nodes, member);
+        let service = member.labels().get(labels::SERVICE);
+        let would_start_early = |part: &&Part| {
+            let dependencies = || part.labels().dependencies();
+            let is_awaited = |peer: &&Part| dependencies().any(|own| own.service == peer.service());
+            !is_peer(part, member)
+                && dependencies().any(|own| own.service == service && own.awaits_health)
+                && !coming.iter().all(is_awaited)
+        };
+        if self.waiting(nodes).iter().any(would_start_early) {
+            return Vec::new();
+        }
         coming
     }
 
@@ -58,14 +75,14 @@ impl Command {
     /// Whether the deploy of a successor waits for a start that the client has yet to request.
     pub(super) fn awaits_client(&self, successor: &Container) -> bool {
         let (nodes, journal) = (self.nodes(), self.journal.lock());
-        self.has_precedence(&journal.coming_peers(&nodes, successor), successor)
+        self.has_precedence(&journal.awaited_peers(&nodes, successor), successor)
     }
 
     /// # Errors
     /// If the deploy is deferred, and the command has failed or ended. The member then keeps its version.
     pub(super) fn is_deferred(&self, successor: &Container) -> Result<bool> {
         let (nodes, journal) = (self.nodes(), self.journal.lock());
-        let mut others = journal.coming_peers(&nodes, successor);
+        let mut others = journal.awaited_peers(&nodes, successor);
         let is_deployed =
             |part: &&Part| is_peer(part, successor) && journal.deploys.contains_key(part.key());
         others.extend(journal.created.iter().filter(is_deployed));

@@ -105,7 +105,8 @@ function rolesOfMembers({ groups }) {
     const leaders = members.filter(({ role }) => role === "leader").length;
     for (const { node, container, role } of members) {
       let shown = status(role === "standby" ? "off" : "unknown", `${role} in ${name}`);
-      if (role === "leader") shown = leaders === 1 ? status("ok", `leader of ${name}`) : status("failure", `one of ${leaders} leaders of ${name}`);
+      if (role === "leader")
+        shown = leaders === 1 ? status("ok", `leader of ${name}`) : status("failure", `one of ${leaders} leaders of ${name}`);
       roles.set(`${node}/${container}`, shown);
     }
   }

@@ -39,14 +39,10 @@ impl FormerLeaders {
         for (id, entry) in &groups.table {
             let (group, servers) = (&entry.group, self.0.entry(id.clone()).or_default());
             let leader = group.leader();
-            let mut passing = BTreeSet::new();
-            for member in entry
-                .last_passing
-                .iter()
-                .map(|index| &group.members[*index])
-            {
+            let mut running = BTreeSet::new();
+            for member in entry.have_led.iter().map(|index| &group.members[*index]) {
                 for addr in &member.addresses {
-                    passing.insert(*addr);
+                    running.insert(*addr);
                     if leader == Some(member) || !servers.contains_key(addr) {
                         let server = Server {
                             container: member.container.clone(),
@@ -59,7 +55,7 @@ impl FormerLeaders {
             servers.retain(|addr, server| {
                 let is_reassigned = (claims.holder(addr.ip()))
                     .is_some_and(|holder| holder.container.replica() != server.container.replica());
-                passing.contains(addr) || (server.can_have_clients && !is_reassigned)
+                running.contains(addr) || (server.can_have_clients && !is_reassigned)
             });
             let is_recent =
                 (entry.leaderless_since).is_some_and(|since| since.elapsed() < CONFLICT_TIME);

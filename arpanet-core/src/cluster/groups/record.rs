@@ -24,6 +24,8 @@ pub(crate) struct MemberRecord {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) unnamed: BTreeSet<AppAddr>,
     pub(super) role: MemberRole,
+    /// Whether it has passed in its current run. A node that has missed that time can still have its clients.
+    pub(super) has_led: bool,
 }
 
 /// Returns the records of this node's members, by their lowest addresses. So a renaming in a deploy replaces a record, and adds no second leader.
@@ -41,13 +43,15 @@ pub(crate) fn describe_members(
             names.any(|name| name.as_str().ends_with(ServiceSpec::PROJECT_DOMAIN))
         };
         let key = container.spec.labels.get(label::PLACEMENT_ID);
+        let role = traffic.checks.role(container);
         let record = MemberRecord {
             group: container.spec.led_group()?,
             container: container.name.clone(),
             key: key.cloned().unwrap_or_default(),
             unnamed: addresses.iter().copied().filter(is_for_router).collect(),
             addresses,
-            role: traffic.checks.role(container),
+            role,
+            has_led: role == MemberRole::Leader,
         };
         Some((lowest, record))
     };

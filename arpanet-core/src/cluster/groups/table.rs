@@ -18,8 +18,8 @@ use crate::{AppAddr, AppNet, NodeAddr};
 #[derive(Debug, Default)]
 pub(super) struct GroupEntry {
     pub(super) group: Group,
-    /// The indexes of the members whose last known result is a pass, also if their node is down.
-    pub(super) last_passing: Vec<usize>,
+    /// The indexes of the members that [have led](MemberRecord::has_led), also if their node is down.
+    pub(super) have_led: Vec<usize>,
     /// See [`MemberRecord::unnamed`].
     unnamed: BTreeSet<AppAddr>,
     /// `None` while the group has exactly one leader.
@@ -101,10 +101,13 @@ impl Groups {
     pub(crate) fn update<'a>(
         &mut self,
         local_node: NodeAddr,
-        local: BTreeMap<Ipv4Addr, MemberRecord>,
+        mut local: BTreeMap<Ipv4Addr, MemberRecord>,
         claims: &ClaimIndex,
         network_name: impl Fn(AppNet) -> Option<&'a str>,
     ) -> bool {
+        for (ip, record) in &mut local {
+            record.has_led |= self.local.get(ip).is_some_and(|earlier| earlier.has_led);
+        }
         if !take(&mut self.has_changed) && self.local == local {
             return false;
         }
@@ -155,8 +158,8 @@ impl Groups {
             let entry = table.entry(record.group.clone()).or_default();
             entry.group.id.clone_from(&record.group);
             entry.unnamed.extend(&record.unnamed);
-            if record.role == MemberRole::Leader {
-                entry.last_passing.push(entry.group.members.len());
+            if record.has_led {
+                entry.have_led.push(entry.group.members.len());
             }
             entry.group.members.push(GroupMember {
                 node,

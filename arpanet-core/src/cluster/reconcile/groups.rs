@@ -51,9 +51,10 @@ async fn publish_members(
     applied: &mut AppliedContainers,
     report: &mut ReconcileReport,
 ) {
-    if node.lacks_containers() || !node.discovery.capabilities().records {
+    if !node.discovery.capabilities().records {
         return;
     }
+    // Until the engine has listed the containers, nothing checks them. So the records of an earlier process are retracted.
     let records = node.view().groups.local_records().clone();
     let mut writes = Replacement::default();
     report.add_result(writes.set_records(node, applied, record::MEMBER_PREFIX, &records));

@@ -7,7 +7,7 @@ use arpanet_core::cluster::StateChange;
 use arpanet_core::deployment::ServiceSpec;
 use arpanet_core::ingress::InstanceState;
 use arpanet_core::runtime::ContainerSpec;
-use arpanet_core::{AppAddr, label};
+use arpanet_core::{AppAddr, Cluster, label};
 use tokio::time::{sleep, timeout};
 
 use crate::client::{Service, assert_refused};
@@ -53,6 +53,14 @@ async fn assert_leader(cluster: &SimulatedCluster, hosts: &[usize], leader: Opti
             assert_eq!((port.service.as_str(), port.problems.len()), ("shop/db", 0));
         }
     }
+}
+
+/// Starts a new agent on a host whose agent was killed.
+async fn resume(cluster: &SimulatedCluster, host: usize) -> Cluster {
+    let (world, address) = (&cluster.world, cluster.hosts[host].address);
+    let (node, stored) = (world.cluster(address), world.store(address).load());
+    node.resume(stored.unwrap().unwrap()).await.unwrap();
+    node
 }
 
 fn address_of(cluster: &SimulatedCluster, host: usize) -> AppAddr {
@@ -177,6 +185,34 @@ async fn a_leader_that_is_cut_off_loses_its_clients_when_another_one_passes() {
     wait(1).await;
     assert_leader(&cluster, &[0, 1, 2], Some(1)).await;
     assert!(resets(&cluster, 2).contains(&former));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_agent_that_has_missed_a_switchover_resets_its_clients() {
+    let cluster = start().await;
+    cluster.set_leading(MEMBERS[1], true);
+    wait(1).await;
+    let (world, former) = (&cluster.world, address_of(&cluster, 1));
+    world.kill_agent(cluster.hosts[0].address);
+    cluster.set_leading(MEMBERS[1], false);
+    cluster.set_leading(MEMBERS[2], true);
+    wait(5).await;
+    let _node = resume(&cluster, 0).await;
+    cluster.settle().await;
+    assert_eq!(resets(&cluster, 0), [former]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_agent_without_its_engine_retracts_its_leader() {
+    let cluster = start().await;
+    cluster.set_leading(MEMBERS[2], true);
+    wait(1).await;
+    cluster.world.kill_agent(cluster.hosts[2].address);
+    cluster.world.stop_engine(cluster.hosts[2].address);
+    let _node = resume(&cluster, 2).await;
+    cluster.set_leading(MEMBERS[1], true);
+    wait(1).await;
+    assert_leader(&cluster, &[0, 1], Some(1)).await;
 }
 
 #[tokio::test(start_paused = true)]

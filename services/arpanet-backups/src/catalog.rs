@@ -223,6 +223,9 @@ pub(crate) struct Holder {
     /// The number of failures since the last backup.
     #[serde(default)]
     pub(crate) failures: u32,
+    /// The group of the container with the data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) group: Option<String>,
     /// For a group with a leader check, the member that has the data on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) member: Option<String>,
@@ -241,6 +244,7 @@ impl Holder {
             is_untrusted: false,
             failure: None,
             failures: 0,
+            group: None,
             member: None,
         }
     }

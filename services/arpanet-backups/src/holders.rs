@@ -62,6 +62,7 @@ impl Holder {
     /// Takes over the facts of a container.
     pub(crate) fn describe(&mut self, subject: &Subject, source: &Source) {
         self.data.clone_from(&subject.holder);
+        self.group.clone_from(&subject.group);
         self.member = subject.is_group().then(|| subject.replica.clone());
         self.set_parts(&source.parts);
         let schedule = subject.schedule.map(|schedule| schedule.to_string());
@@ -234,7 +235,8 @@ impl Follower {
             let is_known = earlier.get(&subject.replica) == Some(&run)
                 && (subject.is_standby()
                     || holder.is_some_and(|holder| holder.data.node == context.node));
-            if (subject.schedule.is_some() || holder.is_some())
+            // A restore must know all members of a group, also those that have lost their containers.
+            if (subject.schedule.is_some() || holder.is_some() || subject.is_group())
                 && (is_known || context.observe(data, name).await.is_ok())
             {
                 self.runs.insert(subject.replica, run);
@@ -251,6 +253,17 @@ impl Follower {
             else {
                 continue;
             };
+            let has_left_group = |subject: &Subject| {
+                Some(&subject.name) == member.as_ref() && subject.for_group().name != *name
+            };
+            if all.iter().any(has_left_group) {
+                let leave = |holder: &mut Holder| {
+                    holder.member = None;
+                    holder.data.is_gone = true;
+                };
+                let _ = context.change_holder(name, context.node, leave).await;
+                continue;
+            }
             if own.is_gone
                 || own.joined != data.joined()
                 || own.restoring.is_some()
@@ -258,16 +271,13 @@ impl Follower {
             {
                 continue;
             }
-            let has_left_group = (all.iter()).any(|subject| {
-                Some(&subject.name) == member.as_ref() && subject.for_group().name != *name
-            });
             let is_removed = if own.volumes.is_empty() {
                 data.expectation(name) == Expectation::Nothing
             } else {
                 !own.volumes.iter().any(|volume| data.has_volume(volume))
             };
             // A node that has just joined again does not know its volumes yet.
-            if (is_removed || has_left_group) && crate::context::is_up(data, context.node) {
+            if is_removed && crate::context::is_up(data, context.node) {
                 let remove = |holder: &mut Holder| holder.data.is_gone |= holder.data == *own;
                 let _ = context.change_holder(name, context.node, remove).await;
             }

@@ -102,17 +102,22 @@ pub(crate) async fn create(
     Ok(first)
 }
 
-/// Returns a service, and the reachable ones of its project that have the same schedule.
+/// Returns a service, the reachable ones of its project that have the same schedule, and the other members of their groups.
 pub(crate) fn with_same_moment(
     context: &Context,
     data: &DataAccess,
     due: &Subject,
 ) -> Vec<Subject> {
     let (mut subjects, project) = (context.subjects(data), project_of(&due.name));
-    subjects.retain(|other| {
+    let is_scheduled = |other: &Subject| {
         let is_related = !project.is_empty() && project_of(&other.name) == project;
-        (is_related || other.name == due.name || other.shares_group_with(due))
-            && other.schedule == due.schedule
+        (is_related || other.name == due.name) && other.schedule == due.schedule
+    };
+    let scheduled = subjects.iter().filter(|other| is_scheduled(other));
+    let groups = BTreeSet::from_iter(scheduled.filter_map(|other| other.group.clone()));
+    subjects.retain(|other| {
+        let is_member = (other.group.as_ref()).is_some_and(|group| groups.contains(group));
+        (is_scheduled(other) || is_member)
             && other.has_run
             && !other.is_standby()
             && is_up(data, other.holder.node)

@@ -1,6 +1,6 @@
 //! Makes a restore replace the data of all members of a group. A member that kept its data would overwrite that of the others.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use arpanet_core::{ErrorKind, Result, label};
@@ -23,7 +23,7 @@ pub(super) fn expand(context: &Context, data: &DataAccess, items: &[Item]) -> Re
         let members = Vec::from_iter(subjects.iter().filter(is_member));
         if !members.iter().any(|member| member.has_leader_check) {
             check_is_no_member(context, data, item)?;
-            check_has_other_members(data, &subjects, item, items)?;
+            check_has_other_members(context, data, item, items)?;
             expanded.push(item.clone());
             continue;
         }
@@ -65,34 +65,48 @@ pub(super) fn check_is_no_member(context: &Context, data: &DataAccess, item: &It
 ///
 /// A member whose data is lost can return alone, because the others then have the latest data.
 fn check_has_other_members(
+    context: &Context,
     data: &DataAccess,
-    subjects: &[Subject],
     item: &Item,
     items: &[Item],
 ) -> Result<()> {
     let (name, snapshot) = (&item.name, &item.backup.snapshot);
-    let own = subjects.iter().find(|subject| subject.name == *name);
-    let Some((own, group)) = own.and_then(|own| Some((own, own.group.as_ref()?))) else {
+    // The group of each service, and whether it has data. A holder knows that of a service without a container.
+    let (catalog, mut services) = (context.catalog(), BTreeMap::new());
+    for service in catalog.holders.keys() {
+        if let Some(holder) = catalog.holder(service) {
+            let has_data = !holder.data.is_gone && !data.is_given_up(&holder.data);
+            let group = holder.group.clone().filter(|_| holder.member.is_none());
+            services.insert(service.clone(), (group, has_data));
+        }
+    }
+    for subject in data.subjects() {
+        let has_data = subject.has_run || services.get(&subject.name).is_some_and(|own| own.1);
+        services.insert(subject.name, (subject.group, has_data));
+    }
+    let Some((Some(group), _)) = services.get(name) else {
         return Ok(());
     };
-    let is_restored = |member: &Subject| {
+    let is_restored = |member: &str| {
         (items.iter())
-            .any(|item| item.name == member.name && item.backup.snapshot.moment == snapshot.moment)
+            .any(|item| item.name == member && item.backup.snapshot.moment == snapshot.moment)
     };
-    let mut members = subjects.iter().filter(|other| other.shares_group_with(own));
-    // A member that has never run has no data.
-    let kept = members.find(|member| member.has_run && !is_restored(member));
-    let Some(kept) = kept.filter(|_| !data.waiting_services().contains(name)) else {
+    let kept = services.iter().find(|(member, (own_group, has_data))| {
+        own_group.as_ref() == Some(group) && *has_data && !is_restored(member)
+    });
+    let Some((kept, _)) = kept.filter(|_| !data.waiting_services().contains(name)) else {
         return Ok(());
     };
-    let message = format!(
-        "{name} would get backup {}, but {} in its group would keep other data",
-        snapshot.id, kept.name
-    );
-    let hint = format!(
-        "arpanet2 backups restore {group} restores all members, if each has a backup from the same moment; if the members do not replicate each other, deploy {name} without the label {}",
-        label::GROUP
-    );
+    let (id, label) = (&snapshot.id, label::GROUP);
+    let message =
+        format!("{name} would get backup {id}, but {kept} in its group would keep other data");
+    let mut hint = format!("to restore it alone, deploy {name} without the label {label}");
+    let mut backups = context.history(data, kept).backups.into_iter();
+    if backups.any(|other| other.snapshot.moment == snapshot.moment) {
+        hint = format!(
+            "when all members have containers, arpanet2 backups restore {group} --backup {id} restores them together; {hint}"
+        );
+    }
     Err(conflict(message, hint))
 }
 
@@ -135,6 +149,24 @@ pub(super) fn stop_signal(context: &Context, data: &DataAccess) -> Signal {
         leaders: groups.map(|group| group.replica).collect(),
         standbys: standbys.map(|member| member.replica).collect(),
         ..Signal::default()
+    }
+}
+
+/// Runs some work, and returns its result with the members that have led meanwhile. A leader that stops can hand over to a standby.
+pub(super) async fn watch_leaders<T>(
+    data: &DataAccess,
+    work: impl Future<Output = T>,
+) -> (T, BTreeSet<String>) {
+    let (mut work, mut leaders) = (std::pin::pin!(work), BTreeSet::new());
+    loop {
+        leaders.extend(
+            data.subjects()
+                .into_iter()
+                .filter_map(|member| member.leader),
+        );
+        if let Ok(result) = timeout(POLL_INTERVAL, work.as_mut()).await {
+            return (result, leaders);
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use arpanet_endpoint::data::{DataAccess, DataKind, Part, Phase, Source, Stage};
 
 use super::plan::{Plan, describe_item};
 use super::settlement::{self, Note, NotedService};
-use super::{Order, dump};
+use super::{Order, dump, members};
 use crate::backup::{Job, back_up_stopped};
 use crate::catalog::Reason;
 use crate::context::{Context, conflict, node_name};
@@ -106,6 +106,29 @@ async fn read_again(data: &DataAccess, plan: &Plan) -> Result<(Option<Source>, b
         has_data |= !same.ok_or_else(|| has_changed(name))?.is_empty && !part.is_missing;
     }
     Ok((Some(source), has_data))
+}
+
+/// Opens the backup of the data that a restore replaces, under the name of the service or of its group.
+async fn open_job(
+    context: &Arc<Context>,
+    data: &DataAccess,
+    order: &Order,
+    name: &str,
+    is_for_group: bool,
+) -> Result<Job> {
+    let subject = context.local_subject(data, name);
+    let mut subject = subject.ok_or_else(|| has_changed(name))?;
+    if is_for_group {
+        subject = subject.for_group();
+    }
+    Job::open(
+        context,
+        data,
+        &subject,
+        Reason::BeforeRestore,
+        order.is_shared,
+    )
+    .await
 }
 
 impl Restore<'_> {
@@ -220,31 +243,35 @@ impl Restore<'_> {
                 context.observe(data, name).await?;
             }
             if has_data && !signal.standbys.contains(name) {
-                let subject = context.local_subject(data, name);
-                let mut subject = subject.ok_or_else(|| has_changed(name))?;
-                if signal.leaders.contains(name) {
-                    subject = subject.for_group();
-                }
-                let job = Job::open(
+                let job = open_job(
                     context,
                     data,
-                    &subject,
-                    Reason::BeforeRestore,
-                    self.order.is_shared,
+                    &self.order,
+                    name,
+                    signal.leaders.contains(name),
                 );
                 jobs.push(job.await.map_err(not_saved)?);
             }
             sources.extend(source.filter(|_| plan.item.starts));
         }
         let note = serde_json::json!(self.note());
-        stage
-            .stop_users(&parts, &Vec::from_iter(&sources), note)
-            .await?;
+        let sources = Vec::from_iter(&sources);
+        let stop = stage.stop_users(&parts, &sources, note);
+        let (stopped, leaders) = members::watch_leaders(data, stop).await;
+        stopped?;
         for plan in &self.plans {
-            let is_saved = jobs.iter().any(|job| job.replica == plan.item.name)
-                || signal.standbys.contains(&plan.item.name);
-            if read_again(data, plan).await?.1 && !is_saved {
-                return Err(has_changed(&plan.item.name));
+            let name = &plan.item.name;
+            if !read_again(data, plan).await?.1 || jobs.iter().any(|job| job.replica == *name) {
+                continue;
+            } else if !signal.standbys.contains(name) {
+                return Err(has_changed(name));
+            } else if leaders.contains(name) {
+                // It has taken over during the stop, so it might have the latest writes.
+                jobs.push(
+                    open_job(context, data, &self.order, name, false)
+                        .await
+                        .map_err(not_saved)?,
+                );
             }
         }
         let moment = self.group.meet().await?.moment;

@@ -199,6 +199,41 @@ async fn members_without_a_leader_check_get_their_own_data_together() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_schedule_of_one_member_makes_a_backup_that_restores_all() {
+    let mut members = without_leader();
+    for member in &mut members[1..] {
+        (member.body["Labels"].as_object_mut().unwrap()).remove(label::BACKUP);
+    }
+    let cluster = SimulatedCluster::with_members(&members).await;
+    wait(90).await;
+    cluster.write_data("shop-c-1", "table", "later");
+    let (backups, request) = (cluster.backups(0), RestoreRequest::new("shop/db"));
+    cluster.docker(0).remove_service("c").await.unwrap();
+    wait(10).await;
+    assert_fails(backups.restore(&request).await, &["shop/c in its group"]);
+    cluster.compose_up(0, &members).await;
+    backups.restore(&request).await.unwrap();
+    assert_eq!(cluster.tables(), MEMBERS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_former_member_restores_alone_after_the_loss_of_its_host() {
+    let mut cluster = SimulatedCluster::with_backup_of_leader().await;
+    let [_, b, c] = with_leader();
+    let single = daily(Service::with_volume("a"));
+    cluster.compose_up(0, &[single, b, c]).await;
+    wait(90).await;
+    let host = cluster.running_host("shop-a-1");
+    let request = cluster.forget_host(host).await;
+    cluster
+        .backups((host + 1) % 3)
+        .recover(&request)
+        .await
+        .unwrap();
+    assert_eq!(cluster.read_data("shop-a-1", "table"), "later shop-a-1");
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_member_can_return_with_the_data_from_before_a_restore() {
     let mut cluster = SimulatedCluster::with_backup_of_leader().await;
     let (request, later) = (RestoreRequest::new("shop/db"), cluster.tables());

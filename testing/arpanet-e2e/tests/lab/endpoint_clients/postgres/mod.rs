@@ -2,6 +2,7 @@
 
 mod members;
 mod migration;
+mod restore;
 mod sequences;
 mod valkey;
 mod writers;

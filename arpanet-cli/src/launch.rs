@@ -54,6 +54,8 @@ fn agent_command(context: &CommandContext) -> std::io::Result<Command> {
     command
         .env_clear()
         .envs(std::env::vars_os().filter(|(name, _)| is_inherited(name)));
+    // glibc has up to eight heaps for each core, and each keeps the memory of its largest task.
+    command.env("MALLOC_ARENA_MAX", "2");
     Ok(command)
 }
 

@@ -27,6 +27,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ROUND_INTERVAL: Duration = Duration::from_secs(15);
 /// The pause after each container. It limits the processor time on a node with many of them.
 const CONTAINER_INTERVAL: Duration = Duration::from_millis(500);
+const ACTIVE_STATES: [Status; 3] = [Status::Created, Status::Running, Status::Restarting];
 
 peer_requests! {
     /// Returns the first closed port behind the URLs of a container. With `port`, it checks only that one, which directives name.
@@ -197,11 +198,12 @@ pub(crate) async fn wait_for_upstream(
                 has_active |= is_active(&known);
                 continue;
             };
-            // The inventories can lag behind a start.
-            let runs = |container: Container| container.status() == Status::Running;
-            if is_active(&known)
-                || (!known.place().is_retired() && engine.inspect(&known.id).await.is_ok_and(runs))
-            {
+            // The inventories can lag behind a start or a stop.
+            let is_active = match engine.inspect(&known.id).await {
+                Ok(container) => ACTIVE_STATES.contains(&container.status()),
+                Err(_) => is_active(&known),
+            };
+            if is_active && !known.place().is_retired() {
                 has_active = true;
                 wait_for_ports(engine, &known.id, Some(port)).await?;
             }

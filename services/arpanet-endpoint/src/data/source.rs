@@ -8,7 +8,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use arpanet_core::label;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -179,13 +178,9 @@ impl DataAccess {
         };
         start::check_unique(site, site.local.node, container.name())?;
         let mut policy = BackupPolicy::of(container.labels())?;
-        // A change of the leader must neither end the backups of a group, nor delete those that another rule keeps.
-        match subject.group_policy {
-            Some(shared) if container.labels().is_set(label::BACKUP) => {
-                policy.retention = shared.retention;
-            }
-            Some(shared) => policy = shared,
-            None => {}
+        // A change of the leader must not delete the backups that the rule of another member keeps.
+        if let Some(retention) = subject.group_retention {
+            policy.retention = retention;
         }
         let (mounts, mut parts) = (container.mounts(), Vec::new());
         for data in container.data() {

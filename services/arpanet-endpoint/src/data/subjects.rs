@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use arpanet_core::label;
 
 use super::DataAccess;
-use crate::model::backup::{BackupPolicy, DataHolder, Schedule, backup_name};
+use crate::model::backup::{BackupPolicy, DataHolder, Retention, Schedule, backup_name};
 use crate::model::{AnyContainer, ContainerSummary, DataKind, Place};
 use crate::transport::Node;
 
@@ -40,8 +40,8 @@ pub struct Subject {
     pub(super) container: String,
     /// The kinds of data in its backups. Those of another replica have the rest.
     pub(super) kinds: Vec<DataKind>,
-    /// With a leader check, the backup labels of the first member that has any.
-    pub(super) group_policy: Option<BackupPolicy>,
+    /// With a leader check, the label `arpanet.backup.keep` of the first member that has it.
+    pub(super) group_retention: Option<Retention>,
 }
 
 impl Subject {
@@ -63,7 +63,7 @@ impl Subject {
             run: String::new(),
             container: String::new(),
             kinds: Vec::new(),
-            group_policy: None,
+            group_retention: None,
         }
     }
 
@@ -154,10 +154,15 @@ impl DataAccess {
         let members = if led_group.is_some() { all } else { &[] };
         let members = members.iter().map(|(_, other)| *other);
         let members = members.filter(|other| other.labels().led_group() == led_group);
-        let labelled = (members.clone())
-            .filter(|member| member.labels().is_set(label::BACKUP))
-            .min_by_key(|member| backup_name(*member));
-        let labels = labelled.unwrap_or(known).labels();
+        let first_with = |label: &str| {
+            let labelled = members
+                .clone()
+                .filter(|member| member.labels().is_set(label));
+            labelled.min_by_key(|member| backup_name(*member))
+        };
+        let labels = first_with(label::BACKUP).unwrap_or(known).labels();
+        let policy = first_with(label::BACKUP_KEEP);
+        let policy = policy.and_then(|member| BackupPolicy::of(member.labels()).ok());
         // A leader that is cut off from most nodes might have been replaced.
         let cluster = &self.services.site.cluster;
         let leader = led_group.filter(|_| cluster.has_quorum()).and_then(|id| {
@@ -172,7 +177,7 @@ impl DataAccess {
             replica: name.clone(),
             group: group_name(known, all),
             has_leader_check: led_group.is_some(),
-            group_policy: labelled.and_then(|member| BackupPolicy::of(member.labels()).ok()),
+            group_retention: policy.map(|policy| policy.retention),
             is_running: known.is_running,
             leader,
             holder: DataHolder {

@@ -27,7 +27,7 @@ const MAX_DATA_BYTES: usize = 2_000;
 #[rustfmt::skip]
 const OMITTED_LABELS: [&str; 19] = [
     label::PLACEMENT, label::SERVICE, label::FORMER_ADDRESSES, labels::GENERATION, labels::SPEC, labels::FILES, labels::REQUEST, labels::SIDECARS, labels::CRASH,
-    label::URL, label::URLS, label::CADDY, label::PROTOCOL, label::STICKY, label::BACKUP_PAUSE, label::BACKUP_KEEP, label::BACKUP_DUMP, label::BACKUP_LOAD, label::BACKUP_EXCLUDE,
+    label::URL, label::URLS, label::CADDY, label::PROTOCOL, label::STICKY, label::BACKUP_PAUSE, label::BACKUP_DUMP, label::BACKUP_LOAD, label::BACKUP_EXCLUDE,
 ];
 /// The labels that only volumes have.
 const VOLUME_LABELS: [&str; 2] = [labels::VOLUME, labels::TRANSFER];

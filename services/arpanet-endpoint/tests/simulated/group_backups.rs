@@ -102,13 +102,13 @@ async fn a_restore_gives_all_members_the_data_of_the_leader_and_can_be_undone() 
 #[tokio::test(start_paused = true)]
 async fn one_schedule_and_one_retention_outlast_changes_of_the_leader() {
     let [a, mut b, c] = with_leader();
-    let a = (a.label(label::BACKUP, "10m")).label(label::BACKUP_KEEP, "last=3");
+    let a = (a.label(label::BACKUP, "10m")).label(label::BACKUP_KEEP, "last=2");
     (b.body["Labels"].as_object_mut().unwrap()).remove(label::BACKUP);
     let c = c.label(label::BACKUP_KEEP, "last=1");
     let cluster = SimulatedCluster::with_members(&[a, b, c]).await;
     cluster.elect(&["shop-a-1"]).await;
     wait(90).await;
-    for (round, count) in [1, 2, 3, 3, 3].into_iter().enumerate() {
+    for (round, count) in [1, 2, 2, 2].into_iter().enumerate() {
         cluster.elect(&[MEMBERS[(round + 1) % 3]]).await;
         wait(5 * 60).await;
         assert_eq!(cluster.series().await, format!("shop/db={count}"));

@@ -25,7 +25,7 @@ const MAX_NETWORKS: usize = 32;
 const MAX_DATA_BYTES: usize = 2_000;
 /// The labels that a summary leaves out, because they are long, can be secret, or are added in a normal form.
 #[rustfmt::skip]
-const OMITTED_LABELS: [&str; 19] = [
+const OMITTED_LABELS: [&str; 18] = [
     label::PLACEMENT, label::SERVICE, label::FORMER_ADDRESSES, labels::GENERATION, labels::SPEC, labels::FILES, labels::REQUEST, labels::SIDECARS, labels::CRASH,
     label::URL, label::URLS, label::CADDY, label::PROTOCOL, label::STICKY, label::BACKUP_PAUSE, label::BACKUP_DUMP, label::BACKUP_LOAD, label::BACKUP_EXCLUDE,
 ];

@@ -23,6 +23,7 @@ from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
 import psutil
+import yaml
 
 MEMBERS = ["db1", "db2", "db3"]
 NAME = sys.argv[1]
@@ -280,8 +281,9 @@ def clean_up() -> None:
         shutil.rmtree(ETCD_DATA)
     if not IS_LOADING_DUMP:
         RESTORED.unlink(missing_ok=True)
-    # A copy gets pg_control last. Patroni would wait for a command.
-    if not has_data():
+    # A copy gets pg_control last, and Patroni adds standby.signal when all of it is on disk.
+    is_unfinished = (PGDATA / "backup_label").exists() and not (PGDATA / "standby.signal").exists()
+    if not has_data() or (is_unfinished and ETCD_DATA.exists()):
         remove_data()
     # Another process of the new container can have the id that these files name.
     for file in [PGDATA / "postmaster.pid", *SOCKETS.glob("*.lock")]:
@@ -320,6 +322,17 @@ def run_patroni() -> None:
         earlier = lost
 
 
+def run_alone() -> None:
+    """Runs PostgreSQL without Patroni, with the settings that the extensions in a dump need."""
+    create_database()
+    settings = yaml.safe_load(Path("/etc/patroni.yml").read_text())["bootstrap"]["dcs"]
+    parameters = settings["postgresql"]["parameters"]
+    options = [f"--{name}={value}" for name, value in parameters.items()]
+    processes.append(subprocess.Popen(["postgres", *options, "--listen_addresses="]))
+    while True:
+        pause()
+
+
 def stop() -> None:
     """Hands the leadership over, and stops Patroni before etcd, which it needs."""
     # Patroni would also hand over at its signal, but its API is then silent, which costs 2 s.
@@ -344,10 +357,7 @@ def main() -> None:
     threading.Thread(target=server.serve_forever, daemon=True).start()
     try:
         if IS_LOADING_DUMP:
-            create_database()
-            processes.append(subprocess.Popen(["postgres", "--listen_addresses="]))
-            while True:
-                pause()
+            run_alone()
         enter_cluster()
         run_patroni()
     finally:

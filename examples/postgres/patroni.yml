@@ -9,7 +9,7 @@ restapi:
   allowlist_include_members: true
 
 bootstrap:
-  # These settings apply to a new database. Change them later with `patronictl edit-config`.
+  # These settings apply to a new or restored database. Change a running one with `patronictl edit-config`, too.
   dcs:
     # The shortest lease that Patroni accepts. It must cover loop_wait + 2 * retry_timeout.
     ttl: 20
@@ -23,6 +23,8 @@ bootstrap:
     postgresql:
       use_pg_rewind: true
       remove_data_directory_on_rewind_failure: true
+      parameters:
+        max_connections: 100
 
 postgresql:
   listen: 0.0.0.0:5432
@@ -35,7 +37,8 @@ postgresql:
   basebackup: {checkpoint: fast}
   pg_hba:
     - local all,replication all trust
-    - host all,replication all all scram-sha-256
+    # This method uses SCRAM, except for a role that has brought an MD5 password in a dump.
+    - host all,replication all all md5
   parameters:
     unix_socket_directories: /var/run/postgresql
     # Commits wait this long for a synchronous standby whose host has died, until the other standby replaces it.

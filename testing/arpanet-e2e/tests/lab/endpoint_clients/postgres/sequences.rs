@@ -110,7 +110,10 @@ impl Sequence {
 
     fn patch(&self, host: &str) {
         let (database, operator) = (&self.database, self.database.other_than(host));
-        let follow = |name| database.run(operator, &guide(name).replace("node2", host));
+        let follow = |name| {
+            let commands = guide(name).replace("--may-stay db", "--may-stay db,writer-node2");
+            database.run(operator, &commands.replace("node2", host))
+        };
         let role = if host == database.leader_host() {
             "the leader"
         } else {

@@ -73,7 +73,7 @@ pub(super) struct Crash {
 
 impl Crash {
     /// Returns `None` unless this container of this node has crashed.
-    async fn of(site: &Site, id: &ContainerId) -> Option<Box<Self>> {
+    pub(super) async fn of(site: &Site, id: &ContainerId) -> Option<Box<Self>> {
         let known = site.inventory().containers.get(id).cloned()?;
         Some(Box::new(Self {
             condition: known.crash()?,

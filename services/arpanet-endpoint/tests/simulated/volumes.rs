@@ -300,6 +300,23 @@ async fn a_job_that_ends_during_the_first_pass_does_not_run_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_crash_during_the_first_pass_stays_a_problem() {
+    let cluster = SimulatedCluster::start().await;
+    let service = Service::with_volume("db").label("arpanet.node", "!0.3");
+    cluster.docker(0).up(&[service]).await.unwrap();
+    cluster.settle().await;
+    let moving = cluster.relocate_volumes(2, cluster.to("shop-db-1", 1));
+    let has_begun = || staged(&cluster).is_some();
+    let pause = cluster.pause_until(1, has_begun, moving).await;
+    cluster.with_container("shop-db-1", |engine, id| engine.exit(id, 73));
+    drop(pause);
+    wait(70).await;
+    assert_eq!(cluster.layout(), ["", "(db-1)", ""]);
+    let status = cluster.status(2).await;
+    assert!(status.contains("73"), "{status}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn clients_cannot_use_a_volume_while_it_moves_and_status_shows_that() {
     let (mut cluster, mut rows) = start().await;
     let has_arrived = || {

@@ -158,15 +158,22 @@ impl Directory {
         }
     }
 
-    /// Opens a regular file. Another type counts as missing.
+    /// Opens a regular file. Another type counts as missing. `CREATE` is only for directories that no container can change.
     pub(crate) fn open_file(&self, name: impl AsRef<OsStr>, access: OFlags) -> io::Result<File> {
-        let flags = access | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        // A container can replace the file by a device, on which even an open has effects. So its type is checked first.
+        let is_own = access.contains(OFlags::CREATE);
+        let flags = if is_own { access } else { OFlags::PATH };
+        let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mode = Mode::RUSR | Mode::WUSR;
         let file = File::from(rustix::fs::openat(&self.file, name.as_ref(), flags, mode)?);
         if !file.metadata()?.is_file() {
             return Err(io::ErrorKind::NotFound.into());
+        } else if is_own {
+            return Ok(file);
         }
-        Ok(file)
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
     }
 
     /// Returns a path that stays in this directory, whatever happens to its parents.

@@ -15,7 +15,7 @@ use crate::docker::{Container, ContainerIdBuf, ContainerKey, ContainerNameBuf, l
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Disk, Transfer};
-use crate::services::recipe::{Arrival, Recipe};
+use crate::services::recipe::{Arrival, Crash, Recipe};
 use crate::services::relocation::members;
 use crate::services::removals::STUCK_TIME;
 use crate::services::{Services, spares, start};
@@ -144,8 +144,8 @@ impl Departure {
         };
         let mut containers = Vec::new();
         for inspected in all {
-            let is_running = inspected.is_running();
-            containers.push((pack(services, inspected, ids, target).await?, is_running));
+            // A failure before the stop must start nothing.
+            containers.push((pack(services, inspected, ids, target).await?, false));
         }
         Ok(Self {
             phase: Phase::Copying,
@@ -253,12 +253,10 @@ impl Departure {
         let transfer = self.shipment.transfer.clone();
         self.open(&services.inventories).await?;
         self.protect(services, target).await?;
-        let passes = Passes::catch_up(site, target, &transfer, &self.usages, client).await;
+        let passes = Passes::catch_up(site, target, &transfer, &self.usages, client).await?;
         let ids = Vec::from_iter(self.recipes().iter().map(|recipe| recipe.id.clone()));
-        let checked = members::check_again(&services.inventories, &ids, target.node).await;
-        self.update_run_states(site).await?;
-        let passes = passes?;
-        checked?;
+        members::check_again(&services.inventories, &ids, target.node).await?;
+        self.store_run_states(&services.inventories).await?;
         tracing::info!(volumes = ?transfer.volumes, node = %target.name, "stops containers, and moves their volumes");
         for Recipe { id, .. } in self.recipes().into_iter().rev() {
             engine.unless_removed(id, engine.stop(id).await).await?;
@@ -279,24 +277,21 @@ impl Departure {
         saved.inspect_err(|_| self.phase = Phase::Copying)
     }
 
-    /// Notes the containers that have ended or started during the passes. A job that has finished must not run again, on either node.
-    async fn update_run_states(&mut self, site: &Site) -> Result<()> {
-        let mut has_changed = false;
+    /// Stores which containers run just before their stop. A job that has ended during the passes must not run again, on either node.
+    async fn store_run_states(&mut self, inventories: &Inventories) -> Result<()> {
+        let site = &inventories.site;
         for (Arrival { recipe, .. }, should_run) in &mut self.shipment.containers {
-            if let Some(inspected) = site
-                .local
-                .inspect(&recipe.id)
-                .await
-                .unless(Fault::NotFound)?
-            {
-                has_changed |= *should_run != inspected.is_running();
-                *should_run = inspected.is_running();
+            let inspected = site.local.inspect(&recipe.id).await;
+            let Some(inspected) = inspected.unless(Fault::NotFound)? else {
+                continue;
+            };
+            *should_run = inspected.is_running();
+            if !*should_run {
+                inventories.refresh_containers(&[&recipe.id]).await?;
             }
+            recipe.crash = Crash::of(site, &recipe.id).await;
         }
-        if has_changed {
-            self.save(site).await?;
-        }
-        Ok(())
+        self.save(site).await
     }
 
     /// Fails with a conflict if a further container has one of the volumes, or if a container runs that may not.

@@ -1,6 +1,7 @@
 //! The target's part of the copy. A staging volume counts as a copy only after its last pass.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use http_body_util::BodyExt;
+use rustix::fs::syncfs;
 use tokio::io::AsyncRead;
 use tokio::time::{sleep, timeout};
 use tokio_util::io::StreamReader;
@@ -36,15 +38,18 @@ pub(crate) fn receive(inventories: &Arc<Inventories>, request: ReceivePasses) ->
             let (mut turns, block) = (VecDeque::new(), BlockSize::for_volumes(bytes));
             for name in &volume {
                 let staging = Staging::new(node, &id, name).open(&shared).await?;
-                turns.push_back((name, staging, Receiver::new(block)));
+                // A sync reports each failed write since its descriptor was opened. A later one misses those that other programs have seen.
+                let descriptor = staging.access("store", |path| File::open(path)).await?;
+                turns.push_back((name, staging, descriptor, Receiver::new(block)));
             }
-            while let Some((name, staging, receiver)) = turns.pop_front() {
+            while let Some((name, staging, descriptor, receiver)) = turns.pop_front() {
                 let pass = receive_pass(&staging, receiver, &mut input, &received);
                 let (receiver, outcome) = staging.write_back_during(pass).await?;
-                staging.sync().await?;
+                let sync = move |_: &Path| Ok(syncfs(&descriptor).map(|()| descriptor)?);
+                let descriptor = staging.access("store", sync).await?;
                 match outcome {
                     Outcome::Different => return Err(mismatch(name, &site.local.name)),
-                    Outcome::Equal => turns.push_back((name, staging, receiver)),
+                    Outcome::Equal => turns.push_back((name, staging, descriptor, receiver)),
                     Outcome::Complete => {
                         target::mark_verified(&staging, &id).await?;
                         incomplete.remove(name);

@@ -17,7 +17,7 @@ use super::blocks::{BlockSize, Blocks};
 use super::changes::{Change, Output};
 use super::tree::{FileId, Kind, Tree};
 use crate::docker::labels;
-use crate::volumes::content::files::{Directory, has_vanished};
+use crate::volumes::content::files::{Directory, NANOS_PER_SECOND, has_vanished};
 use crate::volumes::content::jobs::{JOB_BYTES, in_parallel, split};
 use crate::volumes::content::{Usage, at, extents};
 
@@ -25,12 +25,17 @@ use crate::volumes::content::{Usage, at, extents};
 /// Elsewhere, as on tmpfs, such a write can leave no trace, so each pass reads all files.
 const RELIABLE_FILE_SYSTEMS: [u32; 4] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010];
 
+/// A direct write sets the times when it begins, and no sync waits for its end. On a slow disk, it can take this long.
+const MAX_WRITE_NANOS: i64 = 60 * NANOS_PER_SECOND;
+
 /// The state of a copy, as the original's node has sent it.
 #[derive(Debug)]
 pub(crate) struct Sender {
     block: BlockSize,
     tree: Tree,
     contents: HashMap<FileId, Blocks>,
+    /// Files that have changed within this time before a pass are read again in the next one.
+    pub(super) write_nanos: i64,
 }
 
 /// A regular file whose content might have changed.
@@ -63,6 +68,7 @@ impl Sender {
             block,
             tree: Tree::default(),
             contents: HashMap::new(),
+            write_nanos: MAX_WRITE_NANOS,
         }
     }
 
@@ -79,10 +85,12 @@ impl Sender {
         let kind = rustix::fs::fstatfs(&directory.file)?.f_type as u32;
         let device = directory.require(".")?.inode.device;
         let reliable_device = RELIABLE_FILE_SYSTEMS.contains(&kind).then_some(device);
-        if reliable_device.is_some() && !is_last {
+        if reliable_device.is_some() {
             directory.sync()?;
         }
-        let (mut tree, usage) = self.tree.list_again(root, now, is_last)?;
+        let (mut tree, usage) = self
+            .tree
+            .list_again(root, now - self.write_nanos, is_last)?;
         let mut output = Output::new(writer);
         let changed_directories = send_names(&self.tree, &tree, &mut output)?;
 

@@ -36,11 +36,12 @@ struct Pair {
 
 impl Pair {
     fn new(place: &str, block: BlockSize) -> Self {
-        let pair = Self {
+        let mut pair = Self {
             directory: TempDir::new_in(place).unwrap(),
             sender: Sender::new(block),
             receiver: Receiver::new(block),
         };
+        pair.sender.write_nanos = 0;
         for name in ["original", "volume/copy", "outside"] {
             fs::create_dir_all(pair.path(name)).unwrap();
         }
@@ -248,7 +249,7 @@ fn each_pass_brings_the_copy_up_to_date() {
     for_each_seed(40, COMMAND, |seed| {
         let mut random = StdRng::seed_from_u64(seed);
         let block = BlockSize::for_volumes(*[0, 0, 40 << 30, 1 << 39].choose(&mut random).unwrap());
-        let mut pair = Pair::new(PLACES[seed as usize % 2], block);
+        let mut pair = Pair::new(PLACES[usize::from(!seed.is_multiple_of(3))], block);
         let outside = measure(&pair.path("outside")).unwrap();
         for _ in 0..8 {
             for _ in 0..random.random_range(0..50) {

@@ -50,25 +50,25 @@ fn members_repair_themselves_and_found_no_second_cluster() {
     assert_eq!(database.sql(ORDERS), "apples");
 
     // The leader deletes WAL that a stopped standby needs.
+    let leader = database.member_on(database.leader_host()).unwrap();
+    let is_standby = |member: &&str| !leader.contains(*member);
+    let standbys = Vec::from_iter(["db1", "db2", "db3"].into_iter().filter(is_standby));
+    let (stopped, other) = (standbys[0], standbys[1]);
     let settings = "-s member_slots_ttl=0 -p wal_keep_size=16MB";
-    let edit = format!("docker compose exec -T db3 patronictl edit-config --force {settings}");
-    database.run("node1", &format!("{edit}; docker compose stop db1"));
-    let slots = || {
-        database.run(
-            "node1",
-            "docker exec shop-db3-1 psql -Atc 'select slot_name from pg_replication_slots'",
-        )
-    };
-    wait_for_within("only one slot", TIMEOUT, slots, |slots| slots == "db2");
+    let edit = format!("docker exec {leader} patronictl edit-config --force {settings}");
+    database.run("node1", &format!("{edit}; docker compose stop {stopped}"));
+    let query = "select slot_name from pg_replication_slots";
+    let slots = || database.try_sql("node1", query).out;
+    wait_for_within("only one slot", TIMEOUT, slots, |slots| slots == other);
     let switch =
         "-c \"insert into orders values ('pears')\" -c 'select pg_switch_wal()' -c checkpoint";
     database.run(
         "node1",
-        &format!("for _ in 1 2 3 4 5 6; do docker exec shop-db3-1 psql {switch}; sleep 1; done"),
+        &format!("for _ in 1 2 3 4 5 6; do docker exec {leader} psql {switch}; sleep 1; done"),
     );
-    database.run("node1", "docker compose start db1");
+    database.run("node1", &format!("docker compose start {stopped}"));
     database.wait_until_whole();
-    wait_for_text("copies the data again", || database.log("db1"));
+    wait_for_text("copies the data again", || database.log(stopped));
 
     // Other containers of the project reach neither etcd nor Patroni's commands.
     let curl = format!(

@@ -164,7 +164,7 @@ fn install(router: &Namespace, connections: &BTreeSet<Connection>) -> Result<()>
         ])
     });
     // The reset with which a client answers its server must pass.
-    let is_selected = vec![
+    let is_selected = [
         Equals(Field::Protocol.into(), vec![Tcp.number()]),
         Equals(Field::TcpFlags.masked([TCP_RST], [0]), vec![0]),
         InSet(KEY.into(), "connections"),

@@ -1,5 +1,6 @@
 //! The names and the metadata of all files below a directory, as one walk has found them.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::io;
@@ -123,13 +124,13 @@ impl Tree {
         walk(root, |found| {
             meter.add(found);
             let (id, status) = (FileId::of(&found.status), &found.status);
-            if !tree.nodes.contains_key(&id) {
+            if let Entry::Vacant(entry) = tree.nodes.entry(id) {
                 let changed = status.is_settled(now, is_quiet).then_some(status.changed);
                 let node = match self.nodes.get(&id) {
                     Some(node) if node.is_untouched(changed, status.size) => Arc::clone(node),
                     _ => Arc::new(Node::read(found, changed)?),
                 };
-                tree.nodes.insert(id, node);
+                entry.insert(node);
             }
             tree.names.insert(found.path.into(), id);
             Ok(())

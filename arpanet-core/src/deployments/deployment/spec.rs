@@ -65,7 +65,7 @@ pub struct ServiceSpec {
     pub stop_first: bool,
     /// Whether a replica that is lost with its host is created again without its data, while the other members of its group work.
     ///
-    /// The service needs a group, and a check or a leader check.
+    /// The service needs a group and a check.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub group_replace: bool,
     /// The time in which a new replica must become ready, at most an hour. The default is 2 minutes.

@@ -198,7 +198,7 @@ async fn an_agent_that_has_missed_a_switchover_resets_its_clients() {
     cluster.set_leading(MEMBERS[2], true);
     wait(5).await;
     let _node = resume(&cluster, 0).await;
-    cluster.settle().await;
+    wait(2).await;
     assert_eq!(resets(&cluster, 0), [former]);
 }
 

@@ -329,6 +329,7 @@ async fn a_closed_port_that_directives_name_is_reported() {
         .await
         .unwrap();
     docker.act("stop", "shop-login-1").await.unwrap();
+    wait(60).await;
     let error = cluster.apply(0, &spec).await.unwrap_err().to_string();
     assert!(error.contains("no container that runs"), "{error}");
 }

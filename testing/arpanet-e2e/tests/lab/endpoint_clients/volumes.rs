@@ -20,6 +20,7 @@ services:
     healthcheck: {test: [CMD, pg_isready, -h, localhost, -U, postgres], interval: 1s, retries: 100}
   tools:
     image: psql
+    restart: always
     command: [sh, -c, "trap 'touch /stopping; while [ -e /hold ]; do sleep 0.1; done; exit' TERM; sleep 3600 & wait"]
     stop_grace_period: 60s
     volumes: ["files:/files"]

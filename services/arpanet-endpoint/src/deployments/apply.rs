@@ -257,8 +257,11 @@ async fn run(
             .await?;
         Box::pin(routes.wait_for_changes(&rollout.services.inventories)).await?;
         if !stays_stopped {
-            turn.confirm(Box::pin(wait_for_upstreams(&site, valid, own_ports)))
-                .await?;
+            // A deploy that has nothing left to confirm succeeds despite a late cancellation.
+            if !own_ports.is_empty() {
+                turn.confirm(Box::pin(wait_for_upstreams(&site, valid, own_ports)))
+                    .await?;
+            }
             let protection = protection::wait(&rollout.services.inventories, valid);
             applied
                 .warnings

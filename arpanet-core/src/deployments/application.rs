@@ -267,6 +267,9 @@ pub struct ApplicationService {
     /// Whether it has the label `arpanet.group.replace=true`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub group_replace: bool,
+    /// Whether it is a missing member of a group, and a deploy or a rollback could not give it another version. Only a deploy then creates it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_outdated: bool,
 }
 
 /// The replacement of a service's containers by successors.
@@ -358,6 +361,7 @@ impl ApplicationService {
             copy_failure: None,
             group: None,
             group_replace: false,
+            is_outdated: false,
         }
     }
 

@@ -199,6 +199,9 @@ pub struct Backup {
     /// In the result of a backup of a project, the backups of its other services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub further: Vec<Backup>,
+    /// In the result of a backup of a project, the services with data that were left out, because they lack the label `arpanet.backup`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<String>,
 }
 
 /// A failure that lasts until a later attempt succeeds.

@@ -20,6 +20,9 @@ pub struct Group {
     /// The time since which this node has seen no leader or several, in seconds. Missing while the group has exactly one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaderless_s: Option<u64>,
+    /// The latest member that this node has seen as the only leader, by the name that its containers have outside of a deploy. It might no longer run.
+    #[serde(skip)]
+    pub latest_leader: Option<String>,
 }
 
 /// A running container with a leader check.

@@ -299,7 +299,9 @@ fn of_application(
         .any(|container| container.cause == Some(Cause::GivenUp));
     let group = running_group(state, service).filter(|_| is_given_up);
     if let Some(group) = group {
-        let creation = if service.group_replace {
+        let creation = if service.group_replace && service.is_outdated {
+            format!("it has missed a change of its version, so then run `{deploy}`")
+        } else if service.group_replace {
             "the cluster creates it there as soon as the other members are ready, and have their leader or a majority".to_owned()
         } else {
             format!(

@@ -167,7 +167,14 @@ pub(super) fn created(first: &Backup, names: &NodeNames) -> String {
             pause(backup)
         )
     };
-    once(first).chain(&first.further).map(describe).join("\n")
+    let skipped = first.skipped.iter().map(|name| {
+        let name = printable(name);
+        format!(
+            "{name} was not backed up, because it lacks the label arpanet.backup; to back it up once, run arpanet2 backups create {name}"
+        )
+    });
+    let made = once(first).chain(&first.further).map(describe);
+    made.chain(skipped).join("\n")
 }
 
 /// Formats the result of a restore for each service.

@@ -82,4 +82,11 @@ impl FormerLeaders {
         }
         (resets, is_waiting)
     }
+
+    /// Makes a reset due again, because it has failed.
+    pub(crate) fn repeat(&mut self, reset: &Reset) {
+        for (addr, server) in self.0.values_mut().flatten() {
+            server.can_have_clients |= reset.servers.contains(addr);
+        }
+    }
 }

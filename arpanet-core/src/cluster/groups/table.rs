@@ -118,10 +118,14 @@ impl Groups {
             match entry.group.leader() {
                 Some(leader) => {
                     leaders.extend(leader.addresses.iter().map(|addr| (leader.node, addr.ip())));
+                    entry.group.latest_leader = Some(leader.container.replica().to_owned());
                 }
                 None => {
-                    let earlier = self.table.get(id).and_then(|old| old.leaderless_since);
-                    entry.leaderless_since = earlier.or_else(|| Some(Instant::now()));
+                    let earlier = self.table.get(id);
+                    let since = earlier.and_then(|old| old.leaderless_since);
+                    entry.leaderless_since = since.or_else(|| Some(Instant::now()));
+                    entry.group.latest_leader =
+                        earlier.and_then(|old| old.group.latest_leader.clone());
                 }
             }
             for member in &entry.group.members {

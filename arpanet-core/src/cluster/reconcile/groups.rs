@@ -40,7 +40,7 @@ pub(super) async fn reconcile_groups(
     report.needs_retry |= is_waiting;
     // Publishing can wait for a node that has just died.
     let (result, ()) = tokio::join!(
-        reset_connections(node, resets),
+        reset_connections(node, former, resets),
         publish_members(node, applied, report)
     );
     report.add_result(result);
@@ -63,15 +63,23 @@ async fn publish_members(
     writes.additions.send(node, applied, report).await;
 }
 
-async fn reset_connections(node: &NodeContext, resets: Vec<Reset>) -> Result<()> {
+async fn reset_connections(
+    node: &NodeContext,
+    former: &mut FormerLeaders,
+    resets: Vec<Reset>,
+) -> Result<()> {
     if resets.is_empty() || !node.overlay.capabilities().redirects {
         return Ok(());
     }
     sleep(RESET_DELAY).await;
     let mut result = Ok(());
-    for Reset { servers, spared } in resets {
+    for reset in resets {
+        let Reset { servers, spared } = &reset;
         tracing::info!(?servers, "resetting the connections to a former leader");
-        result = result.and(node.overlay.reset_connections(&servers, &spared).await);
+        if let Err(error) = node.overlay.reset_connections(servers, spared).await {
+            former.repeat(&reset);
+            result = Err(error);
+        }
     }
     result
 }

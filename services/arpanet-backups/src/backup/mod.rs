@@ -72,8 +72,10 @@ pub(crate) async fn create(
     }
     let mut subjects = all.clone();
     subjects.retain(|subject| names.contains(&&*subject.name));
+    let mut skipped = BTreeSet::new();
     if subjects.iter().any(|subject| subject.has_label) {
-        subjects.retain(|subject| subject.has_label);
+        let unlabelled = subjects.extract_if(.., |subject| !subject.has_label);
+        skipped.extend(unlabelled.map(|subject| subject.name));
     }
     for subject in &subjects {
         check_is_up(data, subject)?;
@@ -99,6 +101,7 @@ pub(crate) async fn create(
     }
     let mut first = backups.remove(0);
     first.further = backups;
+    first.skipped = Vec::from_iter(skipped);
     Ok(first)
 }
 

@@ -247,8 +247,10 @@ impl<'a> Execution<'a> {
             && candidate.desired.exists()
             && vacancies::lacks_host(&services.inventories, settings).await
         {
-            let warning =
-                format!("{service} stays missing, and keeps its version, because no host is free");
+            vacancies::note_skipped(&services.inventories, &service, &version.revision.id).await?;
+            let warning = format!(
+                "{service} stays missing, because no host is free; deploy it when there is one"
+            );
             return Ok(vec![warning]);
         }
         let mut neighbours = Neighbours::default();

@@ -84,7 +84,8 @@ async fn recreate(
     number: u32,
 ) -> Result<Duration> {
     let (inventories, service) = (&services.inventories, desired.service());
-    let Some(revision) = desired.current() else {
+    // In an outdated version, the member could become the leader with a setting or a defect that a command has removed.
+    let Some(revision) = desired.current().filter(|_| !desired.has_missed_version()) else {
         return Ok(RETRY_INTERVAL);
     };
     let settings = custody::load_template(&services.site, &service, revision)

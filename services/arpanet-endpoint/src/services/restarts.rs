@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::reconciler::{Duty, Wake};
-use super::replacement::readiness;
+use super::replacement::{groups, readiness};
 use super::start::Inspected;
 use super::{Services, builder, recipe};
 use crate::docker::{ContainerIdBuf, Status};
@@ -164,6 +164,6 @@ async fn restart(inventories: &Inventories, known: &ContainerSummary) -> Result<
     }
     let (parameters, grace) = (Parameters::default(), container.settings().stop_timeout());
     let restart = Inspected::new(inventories, &site.local, &container).restart(&parameters);
-    let limit = CALL_TIMEOUT.saturating_add(grace.unwrap_or_default());
+    let limit = (CALL_TIMEOUT + groups::ELECTION_TIME).saturating_add(grace.unwrap_or_default());
     site.local.within(limit, restart).await.map(|_| true)
 }

@@ -3,6 +3,7 @@
 use arpanet_core::{AppAddr, NodeAddr};
 
 use super::addresses::TakeTurn;
+use super::replacement::succession;
 use super::{fencing, runtimes, vacancies, workloads};
 use crate::decisions;
 use crate::docker::{Container, ContainerName};
@@ -33,6 +34,7 @@ impl Inspected<'_> {
         parameters: &Parameters,
     ) -> Result<Change> {
         let (site, engine, container) = (&self.inventories.site, self.engine, self.container);
+        succession::wait_for_election(self.inventories, container).await;
         self.check_data().await?;
         runtimes::check(engine, container).await?;
         Box::pin(workloads::before_start(self.inventories, engine, container)).await?;
@@ -56,6 +58,8 @@ impl Inspected<'_> {
     /// Same as [`start`](Self::start), for a step that is repeated while the engine is unreachable. The inner error is that of any other failure.
     pub(crate) async fn try_start(self, preferred: &[AppAddr]) -> Result<Result<(), String>> {
         let parameters = Parameters::default();
+        // This wait must not count for the time limit.
+        succession::wait_for_election(self.inventories, self.container).await;
         match self
             .engine
             .within(CALL_TIMEOUT, self.start(preferred, &parameters))
@@ -105,12 +109,28 @@ impl Inspected<'_> {
         decisions::backups::check_first_start(self.container, &lost, &backups)
     }
 
-    /// Restarts the container with its current files.
+    /// Restarts the container with its current files. A leader stays stopped until another member leads.
     pub(crate) async fn restart(self, parameters: &Parameters) -> Result<Change> {
         self.check_data().await?;
         runtimes::check(self.engine, self.container).await?;
         copies::refresh_on(&self.inventories.site, self.engine, self.container, true).await?;
+        if succession::can_hand_over(self.inventories, self.container) {
+            return Box::pin(self.restart_leader(parameters)).await;
+        }
         self.act_at_home(Verb::Restart, parameters).await
+    }
+
+    async fn restart_leader(self, parameters: &Parameters) -> Result<Change> {
+        let (inventories, engine, id) = (self.inventories, self.engine, self.container.id());
+        // A prune must not remove the stopped container.
+        let _ = engine.keep(id).await;
+        engine.act(Verb::Stop, id, parameters).await?;
+        let stopped = engine.inspect(id).await?;
+        let result = Inspected::new(inventories, engine, &stopped)
+            .start(&[], &Parameters::default())
+            .await;
+        let _ = engine.announce(&[id]).await;
+        result.map(|_| Change::Made)
     }
 
     /// Stops the container, unless it has a duplicate with other data.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
+use super::replacement::groups;
 use super::{Services, addresses, homes};
 use crate::decisions::creation::{self, Plan};
 use crate::decisions::placed::{Creation, PlacedContainer};
@@ -129,6 +130,8 @@ pub(super) async fn take(
         cluster_networks: site.cluster_networks(&request.dependencies.networks),
         ties,
         former_addresses: former_addresses.unwrap_or_default(),
+        replaces_leader: (predecessor.as_ref())
+            .is_some_and(|old| groups::leads(site, old.container())),
         predecessor: predecessor.map(Found::snapshot),
     };
     Ok(LiveSurvey {

@@ -10,7 +10,7 @@ use crate::decisions::fit::{self, Demands, Host, Purpose};
 use crate::docker::{ContainerName, Labels, Settings};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, ServiceId, policy};
+use crate::model::{AnyContainer, Intent, ServiceId, policy};
 
 /// Whether settings describe a member of an existing group, and no node could get it.
 pub(crate) async fn lacks_host(inventories: &Inventories, settings: &Settings) -> bool {
@@ -22,6 +22,29 @@ pub(crate) async fn lacks_host(inventories: &Inventories, settings: &Settings) -
     let mut demands = Demands::of(settings);
     (demands.purpose, demands.membership) = (Purpose::Creation, Some(group));
     exists && hosts.iter().all(|host| host.exclusion(&demands).is_some())
+}
+
+/// Notes the revision that a command has requested for a missing member. The cluster creates that member by itself only in this revision.
+pub(crate) async fn note_skipped(
+    inventories: &Inventories,
+    service: &ServiceId,
+    requested: &str,
+) -> Result<()> {
+    let desired = inventories.desired(service);
+    let is_outdated = desired.current().is_some_and(|own| own.id != requested);
+    inventories
+        .store_intent(service, Intent::SetOutdated(is_outdated))
+        .await
+}
+
+/// Undoes [`note_skipped`], because a command has created the member.
+pub(crate) async fn note_created(inventories: &Inventories, service: &ServiceId) -> Result<()> {
+    if inventories.desired(service).has_missed_version() {
+        inventories
+            .store_intent(service, Intent::SetOutdated(false))
+            .await?;
+    }
+    Ok(())
 }
 
 /// Fails if a node has got a member of a group since it was chosen for another one.
@@ -61,7 +84,6 @@ pub(crate) fn can_start_empty(
             .push((node, known));
     }
     others.remove(replica);
-    // A deploy that has removed the label has skipped the missing member.
     let mut present = others.values().flatten();
     if !present.any(|(_, known)| policy::replaces_members(known.labels()) == Ok(true)) {
         return false;

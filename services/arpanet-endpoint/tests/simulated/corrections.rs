@@ -5,6 +5,7 @@ use std::time::Duration;
 use arpanet_core::deployment::PastVersion;
 use tokio::time::timeout;
 
+use crate::client::{Service, id};
 use crate::cluster::{SimulatedCluster, simulate_each_seed, wait};
 use crate::compose::Condition::Completed;
 use crate::compose::{Compose, Flaw, Spec, with_programs};
@@ -121,4 +122,26 @@ async fn a_corrected_up_is_one_release_although_it_starts_containers_of_the_fail
         );
     };
     with_programs(cluster, test).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn up_replaces_a_successor_that_was_removed_after_its_list() {
+    let cluster = SimulatedCluster::with_images().await;
+    let web = |version| {
+        [Service::stateless("web", 1)
+            .label("version", version)
+            .publish("80")]
+    };
+    let docker = cluster.docker(0);
+    docker.up(&web("1")).await.unwrap();
+    docker.create_all(&web("2"), false).await.unwrap();
+    let listed = docker.project().await.remove(0);
+    docker.remove(id(&listed), "force=1").await.unwrap();
+
+    let [corrected] = &web("3");
+    docker.recreate(corrected, id(&listed), 1).await.unwrap();
+    let successor = docker.project().await.remove(0);
+    docker.act("start", id(&successor)).await.unwrap();
+    let current = docker.inspect("shop-web-1").await.unwrap();
+    assert_eq!(current["Config"]["Labels"]["version"], "3");
 }

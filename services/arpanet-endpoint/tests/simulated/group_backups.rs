@@ -394,3 +394,16 @@ async fn a_power_cut_during_a_restore_leaves_no_member_with_other_data() {
     }
     assert_eq!(Vec::from_iter(outcomes), ["later", "shop-b-1"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_backup_of_the_project_names_the_services_that_the_labels_of_a_group_leave_out() {
+    let mut services = Vec::from(with_leader());
+    services.push(Service::with_volume("web"));
+    let cluster = SimulatedCluster::with_members(&services).await;
+    cluster.elect(&["shop-b-1"]).await;
+    let backup = cluster.backups(0).create("shop").await.unwrap();
+    assert_eq!((&*backup.service, backup.further.len()), ("shop/db", 0));
+    assert_eq!(backup.skipped, ["shop/web"]);
+    let backup = cluster.backups(0).create("shop/web").await.unwrap();
+    assert_eq!((&*backup.service, backup.skipped.len()), ("shop/web", 0));
+}

@@ -115,6 +115,22 @@ async fn the_name_and_the_ports_follow_a_change_of_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_failed_reset_is_repeated() {
+    let cluster = start().await;
+    cluster.set_leading(MEMBERS[1], true);
+    wait(1).await;
+    cluster.world.set_error_rate(1.0);
+    cluster.set_leading(MEMBERS[1], false);
+    cluster.set_leading(MEMBERS[2], true);
+    wait(5).await;
+    // A failed call can have had its effect.
+    let failed = resets(&cluster, 2).len();
+    cluster.world.set_error_rate(0.0);
+    wait(60).await;
+    assert!(resets(&cluster, 2)[failed..].contains(&address_of(&cluster, 1)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_group_without_a_leader_is_a_problem_and_keeps_its_name() {
     let cluster = start().await;
     wait(10).await;

@@ -186,6 +186,84 @@ async fn an_unhealthy_leader_keeps_running_while_another_member_is_unhealthy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn up_replaces_an_unhealthy_leader_only_while_the_others_are_ready() {
+    let (project, unhealthy) = (members(), ["shop-one-1", "shop-two-1"]);
+    let cluster = start(3, &project, "one").await;
+    for name in unhealthy {
+        cluster.with_container(name, |engine, id| engine.set_unhealthy(id, true));
+    }
+    wait(3).await;
+    let compose = Compose::new(&cluster, 1, false);
+    let result = with_programs(&cluster, compose.up(&project[..1], 2)).await;
+    assert_refused(result, &["shop-one-1 must keep running"]);
+    assert_eq!(versions(&cluster), "111");
+}
+
+/// Elects the member `two` 10 s after the stop of the leader `one`, which must not run until then.
+async fn elect_slowly(cluster: &SimulatedCluster) {
+    let runs = || !versions(cluster).starts_with('-');
+    while runs() {
+        sleep(STEP).await;
+    }
+    for _ in 0..100 {
+        sleep(Duration::from_millis(100)).await;
+        assert!(!runs());
+    }
+    cluster.set_leading("shop-two-1", true);
+    wait(3).await;
+    assert!(runs());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopped_leader_starts_only_when_another_member_leads() {
+    for command in ["up", "restart", "stop and start", "move"] {
+        let project = members();
+        let cluster = start(4, &project, "one").await;
+        let (compose, docker) = (Compose::new(&cluster, 1, false), cluster.docker(2));
+        let job = async {
+            match command {
+                "up" => compose.up(&project, 2).await.unwrap(),
+                "restart" => docker.act("restart", "shop-one-1").await.unwrap(),
+                "move" => {
+                    let goal = MoveGoal::Containers {
+                        containers: vec![name_of("one")],
+                        to: None,
+                    };
+                    cluster.relocate_volumes(0, goal).await.unwrap();
+                }
+                _ => {
+                    docker.act("stop", "shop-one-1").await.unwrap();
+                    docker.act("start", "shop-one-1").await.unwrap();
+                }
+            }
+        };
+        tokio::join!(with_programs(&cluster, job), elect_slowly(&cluster));
+        assert_eq!(cluster.status(0).await, "", "{command}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_returns_from_its_handover_after_the_death_of_the_entry_node() {
+    let mut cluster = start(3, &members(), "one").await;
+    let entry = cluster.hosts_of("shop-three-1")[0];
+    let leader = cluster.hosts_of("shop-one-1")[0];
+    let drain = cluster.relocate(entry, cluster.evacuation(leader, None), false);
+    let stop = async {
+        while !versions(&cluster).starts_with('-') {
+            sleep(STEP).await;
+        }
+    };
+    tokio::select! {
+        result = drain => panic!("{result:?}"),
+        () = stop => {}
+    }
+    cluster.power_off(entry).await;
+    cluster.set_leading("shop-two-1", true);
+    wait(10).await;
+    assert!(versions(&cluster).starts_with("11"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_leader_alone_is_deployed_without_a_wait_for_the_others() {
     let cluster = start(3, &members(), "one").await;
     let (compose, project) = (Compose::new(&cluster, 1, true), members());

@@ -157,6 +157,52 @@ async fn a_member_returns_empty_when_a_host_joins() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_member_that_has_missed_a_version_returns_only_by_a_deploy() {
+    let project = NAMES.map(|name| Spec {
+        has_volume: true,
+        labels: vec![("arpanet.group", "store"), (REPLACE, "true")],
+        ..Spec::server(name)
+    });
+    let up = async |cluster: &SimulatedCluster, host, version| {
+        let compose = Compose::new(cluster, host, false);
+        let deploy = async {
+            compose.up(&project, version).await.unwrap();
+            wait(30).await;
+        };
+        with_programs(cluster, deploy).await;
+    };
+    let mut cluster = SimulatedCluster::with_images().await;
+    up(&cluster, 0, 1).await;
+    let entry = host_of(&cluster, "one").unwrap();
+    for (versions, returns) in [(&[2][..], false), (&[2], true), (&[3, 2], true)] {
+        let lost = lose(&mut cluster, "three").await;
+        cluster.hosts[lost].engine.state().containers.clear();
+        wait(5).await;
+        for version in versions {
+            up(&cluster, entry, *version).await;
+        }
+        add_empty_host(&mut cluster, lost, entry).await;
+        with_programs(&cluster, wait(120)).await;
+        assert_eq!(
+            host_of(&cluster, "three").is_some(),
+            returns,
+            "{versions:?}"
+        );
+        if !returns {
+            let hint = &cluster.problems(entry).await[0].hint;
+            assert!(
+                hint.contains("has missed a change of its version"),
+                "{hint}"
+            );
+            up(&cluster, entry, 2).await;
+        }
+        let expected = ["one", "three", "two"].map(|name| format!("shop-{name}-1 2 running"));
+        assert_eq!(containers(&cluster), expected);
+        assert_eq!(cluster.status(entry).await, "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_member_returns_only_while_the_others_are_ready_and_have_a_leader() {
     let mut cluster = SimulatedCluster::with_hosts(4).await;
     for name in NAMES {

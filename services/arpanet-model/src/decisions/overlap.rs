@@ -193,7 +193,9 @@ impl Succession {
     fn in_turn(survey: &Survey, number: u64) -> Self {
         let request = &survey.request;
         let serves = |old: &&Container| {
-            old.status() == Status::Running && Defect::of(old, false) != Some(Defect::Unhealthy)
+            // An unhealthy leader still gets the writes.
+            let is_unhealthy = Defect::of(old, false) == Some(Defect::Unhealthy);
+            old.status() == Status::Running && (!is_unhealthy || survey.replaces_leader)
         };
         let predecessor = survey.live_predecessor().map(|(_, old)| old);
         let Some(old) = predecessor.filter(serves).filter(|_| request.is_in_group()) else {

@@ -90,6 +90,8 @@ pub struct Survey {
     pub ties: Vec<ResolvedTie>,
     /// The container that the new one replaces.
     pub predecessor: Option<Found>,
+    /// Whether the predecessor is the leader of its group.
+    pub replaces_leader: bool,
     /// The addresses by which clients can know the predecessor.
     pub former_addresses: Vec<AppAddr>,
 }

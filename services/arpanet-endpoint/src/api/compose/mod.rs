@@ -155,7 +155,7 @@ pub(super) async fn enlist(
     }
 }
 
-/// Whether no engine has the container with this id, although it has a successor. Compose would give up if its removal failed.
+/// Whether no engine has the container with this id, although it has a successor. Compose would give up if its stop or its removal failed.
 pub(super) async fn is_missing_predecessor(nodes: &Nodes, id: &str) -> bool {
     let mut predecessors = nodes.containers().filter_map(AnyContainer::predecessor);
     if !labels::is_container_id(id) || !predecessors.any(|start| id.starts_with(start)) {

@@ -13,7 +13,7 @@ use crate::api::{Client, DockerApi, compose};
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Json, Labels, Settings, add_report};
 use crate::error::{Error, Result};
-use crate::model::{ContainerSummary, Generation, ServiceId, policy};
+use crate::model::{ContainerSummary, Generation, ServiceId, policy, revision_of};
 use crate::services::replacement::sockets::ListListeners;
 use crate::services::revisions::recorder;
 use crate::services::{creation, vacancies};
@@ -76,7 +76,12 @@ async fn create_in_turn(
     let member = ServiceId::named_group(request.labels()).map(|_| request.clone());
     let mut created = match (creation::create(&api.services, request, None).await, member) {
         (Err(error), Some(member)) => return skip_member(api, &member, client, error).await,
-        (result, _) => result?,
+        (Ok(created), Some(member)) => {
+            let service = ServiceId::of(member.shown_name(), member.labels());
+            vacancies::note_created(&api.services.inventories, &service).await?;
+            created
+        }
+        (result, None) => result?,
     };
     let listeners = match predecessor.as_deref() {
         Some(id) if Generation::of(created.plan.settings.labels()).is_none() => {
@@ -119,13 +124,19 @@ async fn skip_member(
         && let Some(id) = vanished::id_of_absent(inventories, name)
         && vacancies::lacks_host(inventories, &request.settings).await
     {
+        let service = ServiceId::of(name, request.labels());
+        vacancies::note_skipped(inventories, &service, &revision_of(request.labels())).await?;
         let skipped = &api.commands.runs.skipped_members;
         skipped.insert((client, id.to_string()), ());
         // Compose 2 renames a successor by its temporary name.
         skipped.insert((client, request.name.to_string()), ());
-        let warning = format!(
-            "{name} was not created, and stays missing. It keeps its earlier version until the first up after its return. The cause: {error}"
-        );
+        let next_step = if inventories.desired(&service).has_missed_version() {
+            " Run up again when a host is free."
+        } else {
+            ""
+        };
+        let warning =
+            format!("{name} was not created, and stays missing.{next_step} The cause: {error}");
         return Ok(json!({"Id": id, "Warnings": [warning]}));
     }
     Err(error)

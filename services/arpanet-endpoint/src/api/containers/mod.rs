@@ -93,7 +93,7 @@ async fn call_in_command(
     let nodes = || api.services.site.nodes();
     match Box::pin(call(api, reference, action, request)).await {
         Err(error)
-            if action.is_empty()
+            if ["", "stop"].contains(&action)
                 && can_be_race(&error)
                 && compose::is_missing_predecessor(&nodes(), reference).await =>
         {

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use arpanet_core::NodeAddr;
-use tokio::time::{Instant, sleep};
 
 use crate::docker::{ContainerId, ContainerIdBuf, ContainerNameBuf};
 use crate::error::{Error, Result};
@@ -13,7 +12,7 @@ use crate::services::replacement::groups::{self, Standing};
 use crate::services::replacement::readiness;
 use crate::services::start::Inspected;
 use crate::services::vacancies;
-use crate::transport::{ClusterLock, Engine, Lease, Parameters, RETRY_INTERVAL, Verb};
+use crate::transport::{Engine, Lease, Parameters, Verb};
 
 /// Returns the groups of some containers, in the order of their locks.
 fn groups_of(inventories: &Inventories, ids: &[ContainerIdBuf]) -> BTreeSet<String> {
@@ -107,7 +106,7 @@ fn find_missing(inventories: &Inventories, group: &str) -> Option<ContainerNameB
     missing.map(|known| known.replica().to_owned())
 }
 
-/// Stops a leader until another member leads. After a mere restart, it could be back before its group has noticed.
+/// Restarts a leader, which [waits for an election](crate::services::replacement::succession). Its own node does that, even if this one dies.
 async fn hand_over(
     inventories: &Inventories,
     engine: &Engine,
@@ -115,29 +114,15 @@ async fn hand_over(
     group: &str,
 ) -> Result<()> {
     let (site, name) = (&*inventories.site, &leader.name);
-    // Neither a repair nor a prune may touch the stopped container.
-    let _lease = site.lock(ClusterLock::Service(leader.unit())).await?;
     let container = engine.inspect(&leader.id).await?;
-    let _ = engine.keep(&leader.id).await;
-    let parameters = Parameters::default();
     let live = Inspected::new(inventories, engine, &container);
-    live.end_run(Verb::Stop, &parameters).await?;
-    let has_new_leader = || {
-        let roles = site.cluster.group(group);
-        roles
-            .leader()
-            .is_some_and(|new| new.key != leader.key().as_str())
-    };
-    let since = Instant::now();
-    while !has_new_leader() && since.elapsed() < groups::ELECTION_TIME {
-        sleep(RETRY_INTERVAL).await;
-    }
-    let verdict = readiness::start_and_wait(inventories, engine, &leader.id).await?;
-    let _ = engine.announce(&[&leader.id]).await;
+    live.end_run(Verb::Restart, &Parameters::default()).await?;
+    let verdict = readiness::wait_until_ready(engine, &leader.id).await?;
     verdict.map_err(|cause| {
         Error::conflict(format!("after its stop as the leader, {name} {cause}"))
     })?;
-    if has_new_leader() {
+    let roles = site.cluster.group(group);
+    if (roles.leader()).is_some_and(|new| new.key != leader.key().as_str()) {
         return Ok(());
     }
     let message = format!(

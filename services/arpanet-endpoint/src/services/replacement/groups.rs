@@ -120,11 +120,15 @@ pub(crate) fn standing(site: &Site, is_own: impl Fn(&ContainerSummary) -> bool) 
     highest.unwrap_or(Standing::Down)
 }
 
-fn standing_of(site: &Site, known: &ContainerSummary) -> Standing {
-    let group = known.labels().led_group().map(|id| site.cluster.group(id));
+/// Whether a container is the only leader of its group.
+pub(crate) fn leads(site: &Site, container: &dyn AnyContainer) -> bool {
+    let group = (container.labels().led_group()).map(|id| site.cluster.group(id));
     let leader = group.as_ref().and_then(|group| group.leader());
-    let leads = known.is_serving() && leader.is_some_and(|own| own.key == known.key().as_str());
-    match (serves(known), leads) {
+    leader.is_some_and(|own| own.key == container.key().as_str())
+}
+
+fn standing_of(site: &Site, known: &ContainerSummary) -> Standing {
+    match (serves(known), known.is_serving() && leads(site, known)) {
         (false, false) => Standing::Down,
         (false, true) => Standing::FailingLeader,
         (true, false) => Standing::Serving,
@@ -140,9 +144,14 @@ fn responds(node: &Node) -> bool {
     node.engine.is_some() && node.is(EngineInfo::responds)
 }
 
+/// Whether a container of this node has the name of its member, and runs in any health.
+pub(super) fn runs(node: &Node, known: &ContainerSummary) -> bool {
+    responds(node) && known.is_serving()
+}
+
 /// Whether a container of this node has the name of its member, and passes its checks.
 pub(crate) fn is_ready(node: &Node, known: &ContainerSummary) -> bool {
-    responds(node) && known.is_serving() && known.state() == ServingState::Running
+    runs(node, known) && known.state() == ServingState::Running
 }
 
 /// Returns the containers of a group with their nodes, except for those that count as removed.

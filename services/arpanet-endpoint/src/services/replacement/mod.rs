@@ -17,5 +17,6 @@ pub(crate) mod retirement;
 pub(crate) mod rolling_restart;
 pub(crate) mod sidecars;
 pub(crate) mod sockets;
+pub(crate) mod succession;
 pub(super) mod upkeep;
 pub(crate) mod withdrawal;

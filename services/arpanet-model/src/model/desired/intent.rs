@@ -73,6 +73,8 @@ pub enum Intent<'a> {
     },
     /// Notes whether the deploy of the current revision has failed.
     SetFailed(bool),
+    /// Notes whether the current revision [is outdated](super::RevisionNotes::is_outdated).
+    SetOutdated(bool),
     /// Logs the service in a release of its project.
     Release {
         header: &'a ReleaseHeader,
@@ -153,6 +155,11 @@ impl Draft {
                     revision.notes.has_failed = has_failed;
                 }
             }),
+            Intent::SetOutdated(is_outdated) => {
+                self.annotate(|index, revision| {
+                    revision.notes.is_outdated = is_outdated && index == 0
+                });
+            }
             Intent::Release {
                 header,
                 version,
@@ -320,6 +327,7 @@ impl Draft {
             }
             current => revision.number = current.map_or(last_number, |current| current.number) + 1,
         }
+        revision.notes.is_outdated = false;
         history.insert(0, revision);
         *history = distinct(history);
     }

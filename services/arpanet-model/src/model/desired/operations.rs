@@ -139,6 +139,11 @@ impl Project {
 }
 
 impl DesiredState {
+    /// Whether the current revision [is outdated](super::RevisionNotes::is_outdated).
+    pub fn has_missed_version(&self) -> bool {
+        self.current().is_some_and(|own| own.notes.is_outdated)
+    }
+
     /// Whether the service should run a revision whose deploy has failed, and which no release has.
     pub fn keeps_failed_revision(&self) -> bool {
         self.version().is_some_and(|version| {

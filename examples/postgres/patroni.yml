@@ -20,6 +20,8 @@ bootstrap:
     synchronous_mode_strict: true
     # That standby has every acknowledged write. The default of 1 MB would keep it from taking over during a bulk load.
     maximum_lag_on_failover: 1000000000000
+    # By default, a standby would wait for 5 minutes while a crashed primary recovers.
+    primary_start_timeout: 15
     postgresql:
       use_pg_rewind: true
       remove_data_directory_on_rewind_failure: true
@@ -43,3 +45,7 @@ postgresql:
     unix_socket_directories: /var/run/postgresql
     # Commits wait this long for a synchronous standby whose host has died, until the other standby replaces it.
     wal_sender_timeout: 10s
+    # A broken standby must not fill the disks of the others. If it needs more WAL than this, it copies all data again.
+    max_slot_wal_keep_size: 10GB
+    # ALTER SYSTEM would change only one member.
+    allow_alter_system: "off"

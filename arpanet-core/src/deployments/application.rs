@@ -267,7 +267,7 @@ pub struct ApplicationService {
     /// Whether it has the label `arpanet.group.replace=true`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub group_replace: bool,
-    /// Whether it is a missing member of a group, and a deploy or a rollback could not give it another version. Only a deploy then creates it.
+    /// Whether it is a missing member of a group that has got another version meanwhile. Only a deploy then creates it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_outdated: bool,
 }

@@ -199,7 +199,7 @@ pub struct Backup {
     /// In the result of a backup of a project, the backups of its other services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub further: Vec<Backup>,
-    /// In the result of a backup of a project, the services with data that were left out, because they lack the label `arpanet.backup`.
+    /// In the result of the backup or the restore of a project, the services that were left out, because they lack the label `arpanet.backup`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<String>,
 }

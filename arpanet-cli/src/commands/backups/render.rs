@@ -177,6 +177,16 @@ pub(super) fn created(first: &Backup, names: &NodeNames) -> String {
     made.chain(skipped).join("\n")
 }
 
+/// Returns a line for each service that the restore of a project leaves out.
+fn skipped_by_restore(first: &Restored) -> impl Iterator<Item = String> {
+    first.backup.skipped.iter().map(|name| {
+        let name = printable(name);
+        format!(
+            "{name} keeps its data, because it lacks the label arpanet.backup; to restore it, run arpanet2 backups restore {name}"
+        )
+    })
+}
+
 /// Formats the result of a restore for each service.
 pub(super) fn restored(first: &Restored, request: &RestoreRequest) -> String {
     let describe = |restored: &Restored| {
@@ -196,7 +206,8 @@ pub(super) fn restored(first: &Restored, request: &RestoreRequest) -> String {
         }
         lines.join("\n")
     };
-    once(first).chain(&first.further).map(describe).join("\n")
+    let lines = once(first).chain(&first.further).map(describe);
+    lines.chain(skipped_by_restore(first)).join("\n")
 }
 
 /// Describes where the backup of one service goes.

@@ -8,7 +8,7 @@ use arpanet_core::backup::RestoreRequest;
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_endpoint::data::{DataAccess, Schedule};
 
-use crate::catalog::{History, Reason, Stored};
+use crate::catalog::{History, Reason, Stored, project_of};
 use crate::context::{Context, conflict, error, is_up, no_backups};
 use crate::decisions::selection::{self, Doubt};
 use crate::peers::{self, Call};
@@ -255,4 +255,15 @@ pub(super) async fn choose(
         Some(id) if id != "latest" => at_moment_of(&request.service, &histories, &id),
         _ => latest(context, &histories, is_lost),
     }
+}
+
+/// Returns the services with backups that the restore of a project leaves out, because they lack the label of the others.
+pub(super) fn unlabelled(context: &Context, data: &DataAccess, project: &str) -> Vec<String> {
+    let mut subjects = context.subjects(data);
+    subjects.retain(|subject| project_of(&subject.name) == project);
+    if !subjects.iter().any(|subject| subject.has_label) {
+        return Vec::new();
+    }
+    subjects.retain(|it| !it.has_label && !context.history(data, &it.name).backups.is_empty());
+    Vec::from_iter(subjects.into_iter().map(|subject| subject.name))
 }

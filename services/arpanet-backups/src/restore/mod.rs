@@ -163,6 +163,7 @@ pub(crate) async fn run(
     if request.volume.is_none() {
         items = members::expand(context, data, &items)?;
     }
+    let skipped = choice::unlabelled(context, data, &request.service);
     let groups = members::running_groups(data, &items);
     let mut results = carry_out(context, data, items, request, true).await?;
     if !request.dry_run {
@@ -172,6 +173,7 @@ pub(crate) async fn run(
     }
     let mut first = results.remove(0);
     first.further = results;
+    first.backup.skipped = skipped;
     Ok(first)
 }
 

@@ -29,6 +29,7 @@ impl Rollout {
             }
             return Ok(Some(turn));
         }
+        vacancies::note_request(inventories, &self.service, &group, &self.revision.id).await?;
         let is_own = |known: &ContainerSummary| known.is_in_unit(&self.service);
         let other_variant_until = self.desired().other_variant_until(&self.revision);
         let is_outdated = |known: &ContainerSummary| {

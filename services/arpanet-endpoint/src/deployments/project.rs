@@ -247,7 +247,9 @@ impl<'a> Execution<'a> {
             && candidate.desired.exists()
             && vacancies::lacks_host(&services.inventories, settings).await
         {
-            vacancies::note_skipped(&services.inventories, &service, &version.revision.id).await?;
+            let group = ServiceId::group(settings.labels(), "");
+            let revision = &version.revision.id;
+            vacancies::note_request(&services.inventories, &service, &group, revision).await?;
             let warning = format!(
                 "{service} stays missing, because no host is free; deploy it when there is one"
             );

@@ -111,26 +111,19 @@ impl Inspected<'_> {
 
     /// Restarts the container with its current files. A leader stays stopped until another member leads.
     pub(crate) async fn restart(self, parameters: &Parameters) -> Result<Change> {
+        succession::wait_for_election(self.inventories, self.container).await;
         self.check_data().await?;
         runtimes::check(self.engine, self.container).await?;
         copies::refresh_on(&self.inventories.site, self.engine, self.container, true).await?;
         if succession::can_hand_over(self.inventories, self.container) {
-            return Box::pin(self.restart_leader(parameters)).await;
+            return Box::pin(succession::restart(
+                self.inventories,
+                self.container,
+                parameters,
+            ))
+            .await;
         }
         self.act_at_home(Verb::Restart, parameters).await
-    }
-
-    async fn restart_leader(self, parameters: &Parameters) -> Result<Change> {
-        let (inventories, engine, id) = (self.inventories, self.engine, self.container.id());
-        // A prune must not remove the stopped container.
-        let _ = engine.keep(id).await;
-        engine.act(Verb::Stop, id, parameters).await?;
-        let stopped = engine.inspect(id).await?;
-        let result = Inspected::new(inventories, engine, &stopped)
-            .start(&[], &Parameters::default())
-            .await;
-        let _ = engine.announce(&[id]).await;
-        result.map(|_| Change::Made)
     }
 
     /// Stops the container, unless it has a duplicate with other data.

@@ -1,6 +1,6 @@
 //! Decides whether a group has a host for a missing member, and whether that member may start without its data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::{NodeAddr, label};
 
@@ -24,21 +24,36 @@ pub(crate) async fn lacks_host(inventories: &Inventories, settings: &Settings) -
     exists && hosts.iter().all(|host| host.exclusion(&demands).is_some())
 }
 
-/// Notes the revision that a command has requested for a missing member. The cluster creates that member by itself only in this revision.
-pub(crate) async fn note_skipped(
+/// Notes that a command requests a revision for a member. After a change, only a deploy creates the missing members of its group.
+///
+/// A command that names only the present members does not show whether it would have changed the missing ones.
+pub(crate) async fn note_request(
     inventories: &Inventories,
     service: &ServiceId,
-    requested: &str,
+    group: &str,
+    revision: &str,
 ) -> Result<()> {
     let desired = inventories.desired(service);
-    let is_outdated = desired.current().is_some_and(|own| own.id != requested);
-    inventories
-        .store_intent(service, Intent::SetOutdated(is_outdated))
-        .await
+    if desired.current().is_none_or(|own| own.id == revision) {
+        return Ok(());
+    }
+    let nodes = inventories.site.nodes();
+    let gone = inventories.vanished();
+    let members = (gone.iter().map(|lost| &lost.container))
+        .filter(|lost| lost.labels().membership() == Some(group));
+    let mut missing = BTreeSet::from_iter(members.map(AnyContainer::unit));
+    missing.insert(service.clone());
+    missing.retain(|unit| inventories.replicas_of(&nodes, unit).is_empty());
+    for unit in missing {
+        inventories
+            .store_intent(&unit, Intent::SetOutdated(true))
+            .await?;
+    }
+    Ok(())
 }
 
-/// Undoes [`note_skipped`], because a command has created the member.
-pub(crate) async fn note_created(inventories: &Inventories, service: &ServiceId) -> Result<()> {
+/// Undoes [`note_request`] for a member that a command has created.
+pub(crate) async fn note_creation(inventories: &Inventories, service: &ServiceId) -> Result<()> {
     if inventories.desired(service).has_missed_version() {
         inventories
             .store_intent(service, Intent::SetOutdated(false))

@@ -111,7 +111,7 @@ pub(crate) enum LocalLock<'a> {
     Port(PublicPort),
     /// A task restores or removes the container with this key.
     Spare(&'a ContainerKey),
-    /// The restore of a backup stops the container with this key, which keeps its spare meanwhile.
+    /// A restore, or the restart of a leader, stops the container with this key, which keeps its spare meanwhile.
     DataUser(&'a ContainerKey),
     /// A task runs or changes the hooks of the container with this key.
     Hooks(&'a ContainerKey),

@@ -406,4 +406,8 @@ async fn a_backup_of_the_project_names_the_services_that_the_labels_of_a_group_l
     assert_eq!(backup.skipped, ["shop/web"]);
     let backup = cluster.backups(0).create("shop/web").await.unwrap();
     assert_eq!((&*backup.service, backup.skipped.len()), ("shop/web", 0));
+    let restored = cluster
+        .restore_and_elect(&RestoreRequest::new("shop"))
+        .await;
+    assert_eq!(restored.unwrap().backup.skipped, ["shop/web"]);
 }

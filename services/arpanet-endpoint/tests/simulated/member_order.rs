@@ -9,7 +9,7 @@ use arpanet_testkit::engine::Container;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use crate::client::assert_refused;
+use crate::client::{Service, assert_refused};
 use crate::cluster::{SimulatedCluster, wait};
 use crate::compose::{Compose, Condition, Flaw, Spec, service_of, text, with_programs};
 use crate::deploys::containers;
@@ -216,7 +216,7 @@ async fn elect_slowly(cluster: &SimulatedCluster) {
 
 #[tokio::test(start_paused = true)]
 async fn a_stopped_leader_starts_only_when_another_member_leads() {
-    for command in ["up", "restart", "stop and start", "move"] {
+    for command in ["up", "restart", "move", "start", "restart after a stop"] {
         let project = members();
         let cluster = start(4, &project, "one").await;
         let (compose, docker) = (Compose::new(&cluster, 1, false), cluster.docker(2));
@@ -233,12 +233,36 @@ async fn a_stopped_leader_starts_only_when_another_member_leads() {
                 }
                 _ => {
                     docker.act("stop", "shop-one-1").await.unwrap();
-                    docker.act("start", "shop-one-1").await.unwrap();
+                    let verb = command.split(' ').next().unwrap();
+                    docker.act(verb, "shop-one-1").await.unwrap();
                 }
             }
         };
         tokio::join!(with_programs(&cluster, job), elect_slowly(&cluster));
         assert_eq!(cluster.status(0).await, "", "{command}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_restart_of_a_leader_survives_a_prune_and_yields_to_a_stop() {
+    for (request, expected) in [
+        ("POST /containers/prune", "111"),
+        ("POST /containers/shop-one-1/stop", "-11"),
+    ] {
+        let cluster = start(3, &members(), "one").await;
+        let (docker, other) = (cluster.docker(1), cluster.docker(2));
+        let disturb = async {
+            wait(8).await;
+            assert_eq!(versions(&cluster), "-11");
+            other.send(request).await.unwrap();
+            wait(5).await;
+            cluster.set_leading("shop-two-1", true);
+        };
+        let restart = with_programs(&cluster, docker.act("restart", "shop-one-1"));
+        let (result, ()) = tokio::join!(restart, disturb);
+        assert_eq!(result.is_ok(), expected == "111", "{result:?}");
+        wait(30).await;
+        assert_eq!(versions(&cluster), expected);
     }
 }
 
@@ -444,4 +468,30 @@ async fn on_patch_day_each_member_stays_and_the_leader_hands_over_before_its_reb
         lines.contains("shop-three-1 of its group is stopped"),
         "{lines}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_fails_for_an_unhealthy_member_while_the_host_of_another_one_is_dead() {
+    let mut cluster = start(3, &members(), "one").await;
+    let [entry, drained, dead] = NAMES.map(|name| cluster.hosts_of(&name_of(name))[0]);
+    cluster.with_container("shop-two-1", |engine, id| engine.set_unhealthy(id, true));
+    cluster.power_off(dead).await;
+    wait(30).await;
+    let drain = cluster.relocate(entry, cluster.evacuation(drained, None), false);
+    let lines = drain.await.unwrap();
+    assert!(lines.contains("shop-three-1 does not run"), "{lines}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_fails_if_two_members_would_stay_on_the_host() {
+    let cluster = SimulatedCluster::with_images().await;
+    let members = [("one", 0), ("two", 1), ("three", 1)].map(|(name, host)| {
+        let service = Service::with_volume(name).on(host);
+        service.label("arpanet.group", "db")
+    });
+    cluster.compose_up(0, &members).await;
+    wait(30).await;
+    let drain = cluster.relocate(0, cluster.evacuation(1, None), false);
+    let lines = drain.await.unwrap();
+    assert!(lines.contains("shop-two-1 is on the same host"), "{lines}");
 }

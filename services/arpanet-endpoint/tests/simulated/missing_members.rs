@@ -163,30 +163,28 @@ async fn a_member_that_has_missed_a_version_returns_only_by_a_deploy() {
         labels: vec![("arpanet.group", "store"), (REPLACE, "true")],
         ..Spec::server(name)
     });
-    let up = async |cluster: &SimulatedCluster, host, version| {
+    let up = async |cluster: &SimulatedCluster, host, project: &[Spec], version| {
         let compose = Compose::new(cluster, host, false);
         let deploy = async {
-            compose.up(&project, version).await.unwrap();
+            compose.up(project, version).await.unwrap();
             wait(30).await;
         };
         with_programs(cluster, deploy).await;
     };
     let mut cluster = SimulatedCluster::with_images().await;
-    up(&cluster, 0, 1).await;
+    up(&cluster, 0, &project, 1).await;
     let entry = host_of(&cluster, "one").unwrap();
-    for (versions, returns) in [(&[2][..], false), (&[2], true), (&[3, 2], true)] {
+    for (named, version, returns) in [(3, 2, false), (3, 2, true), (2, 3, false)] {
         let lost = lose(&mut cluster, "three").await;
         cluster.hosts[lost].engine.state().containers.clear();
         wait(5).await;
-        for version in versions {
-            up(&cluster, entry, *version).await;
-        }
+        up(&cluster, entry, &project[..named], version).await;
         add_empty_host(&mut cluster, lost, entry).await;
         with_programs(&cluster, wait(120)).await;
         assert_eq!(
             host_of(&cluster, "three").is_some(),
             returns,
-            "{versions:?}"
+            "{named} {version}"
         );
         if !returns {
             let hint = &cluster.problems(entry).await[0].hint;
@@ -194,9 +192,10 @@ async fn a_member_that_has_missed_a_version_returns_only_by_a_deploy() {
                 hint.contains("has missed a change of its version"),
                 "{hint}"
             );
-            up(&cluster, entry, 2).await;
+            up(&cluster, entry, &project, version).await;
         }
-        let expected = ["one", "three", "two"].map(|name| format!("shop-{name}-1 2 running"));
+        let expected =
+            ["one", "three", "two"].map(|name| format!("shop-{name}-1 {version} running"));
         assert_eq!(containers(&cluster), expected);
         assert_eq!(cluster.status(entry).await, "");
     }

@@ -73,15 +73,20 @@ async fn create_in_turn(
     if let Some(step) = &step {
         step.add_orphans(&mut request).await?;
     }
-    let member = ServiceId::named_group(request.labels()).map(|_| request.clone());
-    let mut created = match (creation::create(&api.services, request, None).await, member) {
-        (Err(error), Some(member)) => return skip_member(api, &member, client, error).await,
-        (Ok(created), Some(member)) => {
-            let service = ServiceId::of(member.shown_name(), member.labels());
-            vacancies::note_created(&api.services.inventories, &service).await?;
+    let mut created = match ServiceId::named_group(request.labels()) {
+        None => creation::create(&api.services, request, None).await?,
+        Some(group) => {
+            let inventories = &api.services.inventories;
+            let service = ServiceId::of(request.shown_name(), request.labels());
+            let revision = revision_of(request.labels());
+            vacancies::note_request(inventories, &service, &group, &revision).await?;
+            let created = match creation::create(&api.services, request.clone(), None).await {
+                Ok(created) => created,
+                Err(error) => return skip_member(api, &request, client, error).await,
+            };
+            vacancies::note_creation(inventories, &service).await?;
             created
         }
-        (result, None) => result?,
     };
     let listeners = match predecessor.as_deref() {
         Some(id) if Generation::of(created.plan.settings.labels()).is_none() => {
@@ -125,7 +130,6 @@ async fn skip_member(
         && vacancies::lacks_host(inventories, &request.settings).await
     {
         let service = ServiceId::of(name, request.labels());
-        vacancies::note_skipped(inventories, &service, &revision_of(request.labels())).await?;
         let skipped = &api.commands.runs.skipped_members;
         skipped.insert((client, id.to_string()), ());
         // Compose 2 renames a successor by its temporary name.

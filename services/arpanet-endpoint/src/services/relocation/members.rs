@@ -66,15 +66,26 @@ pub(super) async fn prepare_stay(inventories: &Inventories, id: &ContainerId) ->
     let Some(group) = known.labels().membership() else {
         return Ok(false);
     };
-    let Some(_turn) = groups::take_turn(inventories, group, is_own).await? else {
+    // An unhealthy member takes no turn, but can still count for a majority.
+    if !known.is_serving() {
         return Ok(false);
+    }
+    let _turn = groups::take_turn(inventories, group, is_own).await?;
+    let refusal = |cause: String, remedy: String| {
+        let name = &known.name;
+        let message = format!("its group might not survive a reboot, because {cause}");
+        let hint = format!("{remedy} first; or stop {name} yourself, which skips this check");
+        Err(Error::conflict(message).with_hint(hint))
     };
     if let Some(other) = find_missing(inventories, group) {
-        let name = &known.name;
-        let message = format!("its group might not survive a reboot, because {other} does not run");
-        let hint =
-            format!("bring {other} back first; or stop {name} yourself, which skips this check");
-        return Err(Error::conflict(message).with_hint(hint));
+        return refusal(
+            format!("{other} does not run"),
+            format!("bring {other} back"),
+        );
+    }
+    if let Some(other) = find_neighbour(inventories, group, node.address, known) {
+        let remedy = format!("run arpanet2 move {other} --volumes");
+        return refusal(format!("{other} is on the same host"), remedy);
     }
     let has_successor = groups::members(inventories, &site.nodes(), group)
         .iter()
@@ -90,7 +101,22 @@ pub(super) async fn prepare_stay(inventories: &Inventories, id: &ContainerId) ->
         .map(|()| true)
 }
 
-/// Returns a member that is stopped, or was lost with its host. A deploy accepts that, because its stops are short.
+/// Returns another member that runs on the node of this one, unless the whole group does.
+fn find_neighbour(
+    inventories: &Inventories,
+    group: &str,
+    node: NodeAddr,
+    own: &ContainerSummary,
+) -> Option<ContainerNameBuf> {
+    let nodes = inventories.site.nodes();
+    let mut others = groups::members(inventories, &nodes, group);
+    others.retain(|(_, other)| other.is_serving() && other.replica() != own.replica());
+    let (_, neighbour) = others.iter().find(|(host, _)| host.address == node)?;
+    let has_other_host = others.iter().any(|(host, _)| host.address != node);
+    has_other_host.then(|| neighbour.name.clone())
+}
+
+/// Returns a member that is stopped, is on a dead host, or was lost with its host. A deploy accepts that, because its stops are short.
 fn find_missing(inventories: &Inventories, group: &str) -> Option<ContainerNameBuf> {
     let (nodes, vanished) = (inventories.site.nodes(), inventories.vanished());
     let members = groups::members(inventories, &nodes, group);
@@ -98,11 +124,11 @@ fn find_missing(inventories: &Inventories, group: &str) -> Option<ContainerNameB
     let gone = vanished.iter().map(|lost| &lost.container);
     let gone = gone.filter(|lost| lost.labels().membership() == Some(group));
     let is_missing = |known: &&ContainerSummary| {
-        let runs =
-            |other: &ContainerSummary| other.is_running && other.replica() == known.replica();
-        !present.clone().any(runs)
+        !members.iter().any(|(host, other)| {
+            host.engine.is_some() && other.is_running && other.replica() == known.replica()
+        })
     };
-    let missing = present.clone().chain(gone).find(is_missing);
+    let missing = present.chain(gone).find(is_missing);
     missing.map(|known| known.replica().to_owned())
 }
 

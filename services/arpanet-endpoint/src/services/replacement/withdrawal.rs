@@ -46,7 +46,7 @@ impl Inspected<'_> {
         let can_serve =
             container.status() == Status::Running && self.inventories.site.gives_address(container);
         let is_replica = container.place() == Place::Current
-            && container.service().is_some()
+            && (container.service().is_some() || container.labels().led_group().is_some())
             && !container.labels().is_command();
         if is_replica && (can_serve || verb == Verb::Restart) {
             let call = Withdraw::with(parameters.clone(), verb, container.id());

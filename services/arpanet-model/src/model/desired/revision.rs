@@ -59,7 +59,7 @@ pub struct RevisionNotes {
     /// Whether `keep_stopped` has stored this revision, and no start has succeeded since. This is not part of a [`Revision`].
     #[serde(skip_serializing_if = "is_default")]
     pub is_untried: bool,
-    /// Whether a command has requested another version while this member of a group was missing. This is not part of a [`Revision`].
+    /// Whether a command has requested another version for its group while this member was missing. This is not part of a [`Revision`].
     #[serde(skip_serializing_if = "is_default")]
     pub is_outdated: bool,
 }

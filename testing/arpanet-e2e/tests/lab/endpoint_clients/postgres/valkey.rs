@@ -73,7 +73,11 @@ fn the_name_follows_the_primary_that_sentinel_elects() {
     assert!(!is_primary(lost));
     expect(lost, "get other", "pears");
 
-    project.run("node1", "docker compose up -d --wait --force-recreate");
-    wait_until_whole();
-    expect(lost, "-h cache get other", "pears");
+    for command in ["restart", "up -d --wait --force-recreate"] {
+        let primary = HOSTS.into_iter().find(|host| is_primary(*host)).unwrap();
+        project.run("node1", &format!("docker compose {command}"));
+        assert!(!is_primary(primary), "{command}");
+        wait_until_whole();
+        expect(lost, "-h cache get other", "pears");
+    }
 }

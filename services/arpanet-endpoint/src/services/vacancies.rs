@@ -7,10 +7,11 @@ use arpanet_core::{NodeAddr, label};
 use super::relocation::survey;
 use super::replacement::groups;
 use crate::decisions::fit::{self, Demands, Host, Purpose};
-use crate::docker::{ContainerName, Labels, Settings};
+use crate::docker::{ContainerName, Labels, Settings, labels};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, Intent, ServiceId, policy};
+use crate::model::{AnyContainer, ContainerSummary, Intent, ServiceId, policy};
+use crate::transport::Node;
 
 /// Whether settings describe a member of an existing group, and no node could get it.
 pub(crate) async fn lacks_host(inventories: &Inventories, settings: &Settings) -> bool {
@@ -91,14 +92,16 @@ pub(crate) fn can_start_empty(
     let Some(group) = ServiceId::named_group(all_labels).filter(|_| is_requested) else {
         return false;
     };
-    let mut others = BTreeMap::<_, Vec<_>>::new();
+    let mut others = BTreeMap::<&ContainerName, Vec<(&Node, &ContainerSummary)>>::new();
     for (node, known) in groups::members(inventories, &nodes, &group) {
         others
             .entry(known.replica())
             .or_default()
             .push((node, known));
     }
-    others.remove(replica);
+    // The inventory can still have the temporary name of the container itself.
+    let is_own = |known: &ContainerSummary| known.key().as_str() == all_labels.get(labels::ID);
+    others.retain(|name, all| *name != replica && !all.iter().any(|(_, known)| is_own(known)));
     let mut present = others.values().flatten();
     if !present.any(|(_, known)| policy::replaces_members(known.labels()) == Ok(true)) {
         return false;

@@ -194,7 +194,7 @@ async fn up_replaces_an_unhealthy_leader_only_while_the_others_are_ready() {
     }
     wait(3).await;
     let compose = Compose::new(&cluster, 1, false);
-    let result = with_programs(&cluster, compose.up(&project[..1], 2)).await;
+    let result = compose.up(&project[..1], 2).await;
     assert_refused(result, &["shop-one-1 must keep running"]);
     assert_eq!(versions(&cluster), "111");
 }

@@ -104,7 +104,7 @@ pub(super) fn of_overruled(state: &ClusterState, service: &ApplicationService) -
     let hint = match service.is_applied {
         true => "apply the version that should run, even if it runs already".to_owned(),
         false => format!(
-            "deploy the version that should run: `docker --context arpanet2 compose up --force-recreate {}`",
+            "deploy the version that should run: `docker --context arpanet2 compose up -d --force-recreate {}`",
             service.short_name()
         ),
     };

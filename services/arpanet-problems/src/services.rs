@@ -157,7 +157,7 @@ fn of_deploy(state: &ClusterState, service: &ApplicationService) -> Option<Probl
         ),
         DeployKind::Deploy if is_interrupted(service) => (
             format!("{stuck}, because its `up` was interrupted or has failed"),
-            "run `docker --context arpanet2 compose up` again, or `arpanet2 rollback` with the service to keep the earlier version; after `docker compose create`, run `docker --context arpanet2 compose start`",
+            "run `docker --context arpanet2 compose up -d` again, or `arpanet2 rollback` with the service to keep the earlier version; after `docker compose create`, run `docker --context arpanet2 compose start`",
         ),
         DeployKind::Deploy => (
             stuck,
@@ -247,7 +247,7 @@ fn of_application(
         if service.is_applied {
             "apply"
         } else {
-            "docker --context arpanet2 compose up"
+            "docker --context arpanet2 compose up -d"
         },
     );
     if let Some(first) = failed
@@ -260,7 +260,7 @@ fn of_application(
             Some(Cause::Disconnected) if service.is_applied => format!("remove it with `{docker} rm -f {name}`, and apply the service again"),
             Some(Cause::Disconnected) => "create it again, as `docker compose up` does".to_owned(),
             Some(Cause::StoppedOutside) => format!("start it with `{docker} start {name}`, or confirm the stop with `{docker} stop {name}`"),
-            Some(Cause::Interrupted) if is_interrupted(service) => "its `up` was interrupted, or was to create it only; run `docker --context arpanet2 compose up`".to_owned(),
+            Some(Cause::Interrupted) if is_interrupted(service) => "its `up` was interrupted, or was to create it only; run `docker --context arpanet2 compose up -d`".to_owned(),
             Some(Cause::NotSpread) => format!("correct the cause, and run `{deploy}` again; the label arpanet.node can exclude that node"),
             Some(Cause::EarlierCrash) => format!("`arpanet2 logs {} --failed` shows its log from before it was moved; correct the cause and start the container, or stop it", service.name),
             Some(Cause::Unhealthy) => format!("`arpanet2 ps --cluster` shows the result of its check, and `{docker} logs {name}` its log"),
@@ -276,7 +276,7 @@ fn of_application(
             true => {
                 "apply the service again; the cluster does that itself only if the replica had no data, and needs a majority of the nodes"
             }
-            false => "`docker --context arpanet2 compose up` creates it again",
+            false => "`docker --context arpanet2 compose up -d` creates it again",
         };
         hints.push(format!(
             "{creation}; `docker --context arpanet2 rm {name}` gives it up"

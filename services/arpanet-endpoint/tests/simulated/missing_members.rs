@@ -171,10 +171,10 @@ async fn a_member_that_has_missed_a_version_returns_only_by_a_deploy() {
         };
         with_programs(cluster, deploy).await;
     };
-    let mut cluster = SimulatedCluster::with_images().await;
-    up(&cluster, 0, &project, 1).await;
-    let entry = host_of(&cluster, "one").unwrap();
-    for (named, version, returns) in [(3, 2, false), (3, 2, true), (2, 3, false)] {
+    for (named, version, returns) in [(3, 2, false), (2, 2, false), (3, 1, true)] {
+        let mut cluster = SimulatedCluster::with_images().await;
+        up(&cluster, 0, &project, 1).await;
+        let entry = host_of(&cluster, "one").unwrap();
         let lost = lose(&mut cluster, "three").await;
         cluster.hosts[lost].engine.state().containers.clear();
         wait(5).await;

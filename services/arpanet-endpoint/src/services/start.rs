@@ -58,7 +58,7 @@ impl Inspected<'_> {
     /// Same as [`start`](Self::start), for a step that is repeated while the engine is unreachable. The inner error is that of any other failure.
     pub(crate) async fn try_start(self, preferred: &[AppAddr]) -> Result<Result<(), String>> {
         let parameters = Parameters::default();
-        // This wait must not count for the time limit.
+        // `start` waits for an election, too, but that would count against the time limit below.
         succession::wait_for_election(self.inventories, self.container).await;
         match self
             .engine

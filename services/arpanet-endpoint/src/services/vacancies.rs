@@ -102,6 +102,7 @@ pub(crate) fn can_start_empty(
     // The inventory can still have the temporary name of the container itself.
     let is_own = |known: &ContainerSummary| known.key().as_str() == all_labels.get(labels::ID);
     others.retain(|name, all| *name != replica && !all.iter().any(|(_, known)| is_own(known)));
+    // A deploy can have removed the label from the other members while this one was missing.
     let mut present = others.values().flatten();
     if !present.any(|(_, known)| policy::replaces_members(known.labels()) == Ok(true)) {
         return false;

@@ -20,7 +20,9 @@ use crate::transport::{Change, LocalLock, Parameters, Verb};
 const RECORD_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Whether a container is a running leader of this node, and another member could take over. A stop would remove a transient one.
+/// Whether a container is a running leader of this node, and another member could take over.
+///
+/// It is false for a container with `--rm`, which a stop would remove.
 pub(crate) fn can_hand_over(inventories: &Inventories, container: &Container) -> bool {
     let site = &inventories.site;
     let group = (container.labels().led_group()).map(|id| site.cluster.group(id));
@@ -31,7 +33,7 @@ pub(crate) fn can_hand_over(inventories: &Inventories, container: &Container) ->
         && has_heir(inventories, container)
 }
 
-/// Unlike its role, this outlasts a stop or a failed check.
+/// Whether a container's member was the latest leader. That stays true after its stop, and after a failed check.
 fn has_led_last(group: &Group, container: &Container) -> bool {
     group.latest_leader.as_deref() == Some(container.replica().as_str())
 }
@@ -73,6 +75,7 @@ pub(crate) async fn restart(
     Ok(Change::Made)
 }
 
+/// Whether another member runs, and could become the leader.
 fn has_heir(inventories: &Inventories, container: &Container) -> bool {
     let Some(group) = container.labels().led_group() else {
         return false;

@@ -43,7 +43,7 @@ pub trait Backups: fmt::Debug + Send + Sync + 'static {
 
     /// Replaces the data of a service or a project by a backup, and starts its services. A second call gives the same data.
     ///
-    /// The present data is backed up first, as [`Restored::previous`].
+    /// The present data is backed up first, as [`Restored::previous`]. Until that has ended, dropping the call cancels the restore.
     ///
     /// # Errors
     /// [`Conflict`](crate::ErrorKind::Conflict) if the request must name a backup. The present data is unchanged, unless the message says otherwise.
@@ -199,7 +199,7 @@ pub struct Backup {
     /// In the result of a backup of a project, the backups of its other services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub further: Vec<Backup>,
-    /// In the result of the backup or the restore of a project, the services that were left out, because they lack the label `arpanet.backup`.
+    /// In the result of the backup of a project, the services that were skipped, because they lack the label `arpanet.backup`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<String>,
 }
@@ -306,6 +306,9 @@ pub struct Restored {
     /// For a project, the results of its other services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub further: Vec<Restored>,
+    /// In the result of the restore of a project, the services that were skipped, because they lack the label `arpanet.backup`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<String>,
 }
 
 /// The request to bring back the services of a lost node.

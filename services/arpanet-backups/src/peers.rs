@@ -7,10 +7,12 @@ use arpanet_core::backup::{RecoveryRequest, RestoreRequest};
 use arpanet_core::cluster::CallStream;
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result, frame};
 use arpanet_endpoint::data::DataAccess;
+use futures_util::FutureExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::task::unconstrained;
 use tokio::time::timeout;
 
 use crate::catalog::{Change, Repository};
@@ -98,7 +100,9 @@ pub(crate) async fn send(stream: &mut Stream, message: &impl Serialize) -> io::R
     stream.flush().await
 }
 
-pub(crate) async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> io::Result<T> {
+pub(crate) async fn receive<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<T> {
     let kind = stream.read_u8().await?;
     let payload = frame::read_payload(stream, MAX_MESSAGE_BYTES)
         .await?
@@ -112,7 +116,7 @@ pub(crate) async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> io::Res
 pub(crate) async fn receive_from<T: DeserializeOwned>(
     data: &DataAccess,
     node: NodeAddr,
-    stream: &mut Stream,
+    stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<T> {
     let received = while_up(data, node, receive(stream)).await;
     (received.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())))
@@ -181,7 +185,7 @@ pub(crate) async fn open_if_up(
 pub(crate) async fn result<T: DeserializeOwned>(
     data: &DataAccess,
     node: NodeAddr,
-    stream: &mut Stream,
+    stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<T> {
     match receive_from(data, node, stream).await? {
         Reply::Ended(result) => decode(result?),
@@ -198,4 +202,29 @@ pub(crate) async fn ask<T: DeserializeOwned>(
 ) -> Result<T> {
     let mut stream = open_if_up(context, data, node, call).await?;
     result(data, node, &mut stream).await
+}
+
+/// Same as [`ask`], for a node that serves a `caller`. If that leaves, the called node [notices it](has_left), and still replies.
+pub(crate) async fn ask_for<T: DeserializeOwned>(
+    caller: &mut Stream,
+    context: &Context,
+    data: &DataAccess,
+    node: NodeAddr,
+    call: &Call,
+) -> Result<T> {
+    let (mut reader, mut writer) = tokio::io::split(open_if_up(context, data, node, call).await?);
+    let pass_on = async {
+        let _ = caller.read_u8().await;
+        let _ = writer.shutdown().await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        result = result(data, node, &mut reader) => result,
+        never = pass_on => never,
+    }
+}
+
+/// Whether a caller has closed its side of the connection. It sends nothing else after its call.
+pub(crate) fn has_left(caller: &mut Stream) -> bool {
+    unconstrained(caller.read_u8()).now_or_never().is_some()
 }

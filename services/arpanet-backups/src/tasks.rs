@@ -95,10 +95,22 @@ async fn answer(
         Call::HandOver => json!(handover::run(context, data).boxed().await?),
         Call::Observe(name) => json!(context.observe(data, &name).await?.is_some()),
         Call::Create(name) => json!(backup::create(context, data, &name).boxed().await?),
-        Call::Restore(request) => json!(restore::run(context, data, &request).boxed().await?),
-        Call::Recover(request) => json!(restore::recover(context, data, &request).boxed().await?),
+        Call::Restore(request) => json!(
+            restore::run(context, data, &request, stream)
+                .boxed()
+                .await?
+        ),
+        Call::Recover(request) => json!(
+            restore::recover(context, data, &request, stream)
+                .boxed()
+                .await?
+        ),
         Call::Coordinate(orders) => {
-            json!(restore::coordinate(context, data, orders).boxed().await?)
+            json!(
+                restore::coordinate(context, data, orders, stream)
+                    .boxed()
+                    .await?
+            )
         }
         Call::Decision(id) => json!(restore::decision(context, data, &id).await?),
         Call::Check(name) => {

@@ -179,7 +179,7 @@ pub(super) fn created(first: &Backup, names: &NodeNames) -> String {
 
 /// Returns a line for each service that the restore of a project leaves out.
 fn skipped_by_restore(first: &Restored) -> impl Iterator<Item = String> {
-    first.backup.skipped.iter().map(|name| {
+    first.skipped.iter().map(|name| {
         let name = printable(name);
         format!(
             "{name} keeps its data, because it lacks the label arpanet.backup; to restore it, run arpanet2 backups restore {name}"

@@ -4,6 +4,8 @@
 //! 2. On each node, the data arrives beside the present one while the services run.
 //! 3. All services stop, and their data is backed up.
 //! 4. The first of these nodes, the *coordinator*, stores the decision. Each node then replaces its data, also after a crash.
+//!
+//! A client that leaves before the decision cancels the restore. Otherwise, it would replace data long after the user's Ctrl-C.
 
 mod choice;
 mod dump;
@@ -29,7 +31,7 @@ use crate::backup::check_is_up;
 use crate::catalog::{Holder, Stored, project_of};
 use crate::context::{Context, conflict, error, is_up, node_name};
 use crate::group::Group;
-use crate::peers::{self, Call};
+use crate::peers::{self, Call, Stream};
 
 /// The restore of one service.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -136,6 +138,7 @@ pub(crate) async fn run(
     context: &Arc<Context>,
     data: &DataAccess,
     request: &RestoreRequest,
+    caller: &mut Stream,
 ) -> Result<Restored> {
     if request.volume.is_some() && request.into.is_some() {
         let message = "a restore goes either into a new volume or into other services";
@@ -165,7 +168,7 @@ pub(crate) async fn run(
     }
     let skipped = choice::unlabelled(context, data, &request.service);
     let groups = members::running_groups(data, &items);
-    let mut results = carry_out(context, data, items, request, true).await?;
+    let mut results = carry_out(context, data, items, request, true, caller).await?;
     if !request.dry_run {
         for group in groups {
             members::wait_for_leader(data, &group).await?;
@@ -173,7 +176,7 @@ pub(crate) async fn run(
     }
     let mut first = results.remove(0);
     first.further = results;
-    first.backup.skipped = skipped;
+    first.skipped = skipped;
     Ok(first)
 }
 
@@ -228,6 +231,7 @@ async fn carry_out(
     mut items: Vec<Item>,
     request: &RestoreRequest,
     obeys_labels: bool,
+    caller: &mut Stream,
 ) -> Result<Vec<Restored>> {
     let (mut by_node, mut results, mut created) =
         (BTreeMap::<_, Vec<_>>::new(), Vec::new(), Vec::new());
@@ -329,10 +333,10 @@ async fn carry_out(
                 .into_iter()
                 .map(|(node, items)| (node, order(items))),
         );
-        results.extend(
-            peers::ask::<Vec<Restored>>(context, data, coordinator, &Call::Coordinate(orders))
-                .await?,
-        );
+        let call = Call::Coordinate(orders);
+        let restored: Vec<Restored> =
+            peers::ask_for(caller, context, data, coordinator, &call).await?;
+        results.extend(restored);
     }
     if !request.dry_run && !created.is_empty() {
         context.secrets.sync().await;
@@ -358,11 +362,23 @@ async fn carry_out(
     Ok(results)
 }
 
+fn check_is_wanted(caller: &mut Stream) -> Result<()> {
+    if peers::has_left(caller) {
+        let message = "the restore was cancelled, because its client has left";
+        return Err(conflict(
+            message,
+            "the data is unchanged; repeat the command",
+        ));
+    }
+    Ok(())
+}
+
 /// Handles [`Call::Coordinate`].
 pub(crate) async fn coordinate(
     context: &Arc<Context>,
     data: &DataAccess,
     orders: Vec<(NodeAddr, Order)>,
+    caller: &mut Stream,
 ) -> Result<Vec<Restored>> {
     let items = orders.iter().flat_map(|(_, order)| &order.items);
     let names = items.flat_map(|item| [Some(item.name.clone()), item.group.clone()]);
@@ -383,17 +399,21 @@ pub(crate) async fn coordinate(
                 planned.into_iter().flat_map(|vote| vote.plan),
             )));
         }
+        check_is_wanted(caller)?;
         let staged = group.step().await;
         group.check()?;
         lock = Some(
             data.lock(staged.into_iter().map(|vote| vote.locks).collect())
                 .await?,
         );
+        check_is_wanted(caller)?;
         group.step_with(members::stop_signal(context, data)).await;
         group.check()?;
+        check_is_wanted(caller)?;
         let moment = context.next_moment(data, Vec::from_iter(names.iter().map(String::as_str)));
         group.step_at(moment).await;
-        group.check().map(|()| None)
+        group.check()?;
+        check_is_wanted(caller).map(|()| None)
     };
     if let Some(result) = prepare.await.transpose() {
         group.abort().await;

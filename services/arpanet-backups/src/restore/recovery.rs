@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::{Item, carry_out, choice};
 use crate::catalog::{History, Stored, project_of};
 use crate::context::{Context, conflict, error, node_name};
+use crate::peers::Stream;
 
 /// The time in which this node learns of a removal that it has just made.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -146,6 +147,7 @@ pub(crate) async fn recover(
     context: &Arc<Context>,
     data: &DataAccess,
     request: &RecoveryRequest,
+    caller: &mut Stream,
 ) -> Result<Vec<RecoveryStep>> {
     let (node, since) = (request.node, Instant::now());
     while !request.dry_run && data.members().iter().any(|member| member.node == node) {
@@ -178,7 +180,8 @@ pub(crate) async fn recover(
             filled_volumes: Vec::new(),
         };
         let items = Vec::from_iter(backups.iter().map(item));
-        match carry_out(context, data, items, &RestoreRequest::new(project), false).await {
+        let request = RestoreRequest::new(project);
+        match carry_out(context, data, items, &request, false, caller).await {
             Ok(results) => names.extend(results.into_iter().map(|result| result.service)),
             Err(error) => _ = failures.insert(project.clone(), error),
         }

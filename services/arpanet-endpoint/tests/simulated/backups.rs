@@ -351,9 +351,10 @@ async fn a_power_cut_at_any_request_of_a_restore_leaves_all_services_running_on_
             let request = RestoreRequest::new("shop").backup(backup.id);
             write(&cluster, "later");
             let paused = cluster.hosts[victim].engine.state().pause_after(step);
+            let mut restore = backups.restore(&request);
             let pause = tokio::select! {
                 pause = paused => pause.unwrap(),
-                result = backups.restore(&request) => {
+                result = &mut restore => {
                     result.unwrap();
                     break;
                 }
@@ -369,6 +370,58 @@ async fn a_power_cut_at_any_request_of_a_restore_leaves_all_services_running_on_
         }
     }
     assert_eq!(Vec::from_iter(outcomes), ["later", "saved"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_leaves_before_the_decision_cancels_its_restore() {
+    let cluster = SimulatedCluster::with_backups().await;
+    let services =
+        [("db", 0), ("web", 1)].map(|(name, host)| daily(Service::with_volume(name)).on(host));
+    cluster.compose_up(0, &services).await;
+    let names = ["shop-db-1", "shop-web-1"];
+    let write = |text: &str| names.map(|name| cluster.write_data(name, "table", text));
+    let first_run = || {
+        cluster.hosts[0]
+            .engine
+            .state()
+            .find(names[0])
+            .unwrap()
+            .started()
+    };
+    let mut outcomes = Vec::new();
+    for step in 0.. {
+        write("saved");
+        let backups = cluster.backups(2);
+        let backup = backups.create("shop").await.unwrap();
+        let request = RestoreRequest::new("shop").backup(backup.id);
+        write("later");
+        let (run, paused) = (
+            first_run(),
+            cluster.hosts[0].engine.state().pause_after(step),
+        );
+        let pause = tokio::select! {
+            pause = paused => pause.unwrap(),
+            result = backups.restore(&request) => {
+                result.unwrap();
+                break;
+            }
+        };
+        wait(1).await;
+        drop(pause);
+        wait(30).await;
+        let [db, web] = names.map(|name| cluster.read_data(name, "table"));
+        assert_eq!(db, web, "step {step}");
+        assert_eq!(cluster.status(1).await, "", "step {step}");
+        outcomes.push((db, first_run() != run));
+    }
+    outcomes.dedup();
+    let outcomes = outcomes
+        .iter()
+        .map(|(table, has_restarted)| (table.as_str(), *has_restarted));
+    assert_eq!(
+        Vec::from_iter(outcomes),
+        [("later", false), ("later", true), ("saved", true)]
+    );
 }
 
 #[tokio::test(start_paused = true)]

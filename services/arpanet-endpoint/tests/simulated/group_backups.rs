@@ -409,5 +409,5 @@ async fn a_backup_of_the_project_names_the_services_that_the_labels_of_a_group_l
     let restored = cluster
         .restore_and_elect(&RestoreRequest::new("shop"))
         .await;
-    assert_eq!(restored.unwrap().backup.skipped, ["shop/web"]);
+    assert_eq!(restored.unwrap().skipped, ["shop/web"]);
 }

@@ -11,7 +11,6 @@ use super::sharing::users;
 use super::source::{Part, Source};
 use crate::docker::{Container, ContainerKey, Parameters, Settings, Status};
 use crate::error::Result;
-use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Details, RunState, UrlClaim};
 use crate::services::spares;
 use crate::services::start::Inspected;
@@ -28,13 +27,6 @@ pub(super) struct User {
     resumes: bool,
     /// Whether it starts after one that has succeeded.
     starts: bool,
-}
-
-async fn find(inventories: &Inventories, key: &str) -> Result<Option<Container>> {
-    match spares::find(inventories, ContainerKey::new(key)).await? {
-        Some(listed) => inventories.site.local.inspect(listed.id()).await.map(Some),
-        None => Ok(None),
-    }
 }
 
 impl DataAccess {
@@ -85,7 +77,9 @@ impl DataAccess {
         let (inventories, parameters) = (&*self.services.inventories, Parameters::default());
         let engine = &inventories.site.local;
         for user in users.iter().rev() {
-            let Some(container) = find(inventories, &user.key).await? else {
+            let Some(container) =
+                spares::inspect(inventories, ContainerKey::new(&user.key)).await?
+            else {
                 continue;
             };
             if user.policy.is_some() {
@@ -114,7 +108,9 @@ impl DataAccess {
         let mut earlier_routes = Vec::new();
         for user in users {
             let start = async {
-                let Some(container) = find(inventories, &user.key).await? else {
+                let Some(container) =
+                    spares::inspect(inventories, ContainerKey::new(&user.key)).await?
+                else {
                     return Ok(());
                 };
                 if let Some(policy) = &user.policy {

@@ -49,7 +49,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use self::relocation::transfer::source;
-use self::replacement::rolling_restart;
+use self::replacement::{rolling_restart, succession};
 use crate::decisions::placed::Creation;
 use crate::docker::ContainerIdBuf;
 use crate::files::copies::Copies;
@@ -104,6 +104,7 @@ impl Services {
             starts: Arc::default(),
         });
         source::resume(&services.inventories).await;
+        succession::resume(&services.inventories).await;
         reconciler::start(&services);
         services
     }

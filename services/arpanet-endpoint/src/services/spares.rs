@@ -135,6 +135,17 @@ pub(crate) async fn find(
     outlast_prunes(|| find_once(inventories, key)).await
 }
 
+/// Same as [`find`], and inspects the container.
+pub(crate) async fn inspect(
+    inventories: &Inventories,
+    key: &ContainerKey,
+) -> Result<Option<Container>> {
+    match find(inventories, key).await? {
+        Some(listed) => inventories.site.local.inspect(listed.id()).await.map(Some),
+        None => Ok(None),
+    }
+}
+
 async fn find_once(inventories: &Inventories, key: &ContainerKey) -> Result<Option<Container>> {
     let (site, engine) = (&inventories.site, &inventories.site.local);
     let listed = list(engine, key).await?;

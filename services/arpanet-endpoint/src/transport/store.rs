@@ -35,6 +35,8 @@ pub(crate) enum Stored {
     Uploads,
     /// A [transfer](crate::services::relocation::transfer) from this node, by its id.
     Departure,
+    /// The [restart](crate::services::replacement::succession) of a leader, by the key of its container.
+    Restart,
     /// A [spare](crate::services::spares), by the key of its container.
     Spare,
     /// The [template](crate::services::revisions::Template) of a revision, by its digest.

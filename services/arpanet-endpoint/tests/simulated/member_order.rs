@@ -267,6 +267,37 @@ async fn the_restart_of_a_leader_survives_a_prune_and_yields_to_a_stop() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_next_agent_completes_the_restart_of_a_leader() {
+    for has_power_cut in [false, true] {
+        let mut cluster = start(3, &members(), "one").await;
+        let host = cluster.hosts_of("shop-one-1")[0];
+        let docker = cluster.docker((host + 1) % 3);
+        tokio::select! {
+            result = docker.act("restart", "shop-one-1") => panic!("{result:?}"),
+            () = wait(8) => assert_eq!(versions(&cluster), "-11"),
+        }
+        if has_power_cut {
+            cluster.power_off(host).await;
+            cluster.power_on(host).await;
+        } else {
+            cluster.stop_endpoint(host).await;
+            cluster.start_endpoint(host).await;
+        }
+        cluster.set_leading("shop-two-1", true);
+        wait(30).await;
+        assert_eq!(versions(&cluster), "111");
+
+        // A completed restart undoes no later stop.
+        let docker = cluster.docker(host);
+        docker.act("stop", "shop-one-1").await.unwrap();
+        cluster.stop_endpoint(host).await;
+        cluster.start_endpoint(host).await;
+        wait(30).await;
+        assert_eq!(versions(&cluster), "-11");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leader_returns_from_its_handover_after_the_death_of_the_entry_node() {
     let mut cluster = start(3, &members(), "one").await;
     let entry = cluster.hosts_of("shop-three-1")[0];

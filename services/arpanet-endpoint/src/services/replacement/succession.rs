@@ -2,22 +2,25 @@
 //!
 //! A leader that is back before its group has noticed the stop leads again. If it has lost data with its memory, the others then copy that loss.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::leadership::{Group, Leadership};
 use tokio::time::{Instant, sleep};
 
 use super::groups::{self, ELECTION_TIME};
-use crate::docker::Container;
+use crate::docker::{Container, ContainerKey};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, RunState};
 use crate::services::spares;
 use crate::services::start::Inspected;
+use crate::transport::store::{self, Stored};
 use crate::transport::{Change, LocalLock, Parameters, Verb};
 
 /// Time in which a node learns that a leader on another node has stopped.
 const RECORD_TIME: Duration = Duration::from_secs(2);
+const RESUMPTION_DELAY: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a container is a running leader of this node, and another member could take over.
@@ -44,35 +47,72 @@ pub(crate) async fn restart(
     leader: &Container,
     parameters: &Parameters,
 ) -> Result<Change> {
-    let (site, engine) = (&inventories.site, &inventories.site.local);
-    let run_state = || {
-        inventories
-            .desired(&leader.unit())
-            .run_state(leader.number())
-    };
-    let earlier_state = run_state();
-    // The spare lets the container survive a prune.
-    let _lock = site
-        .mutex(LocalLock::DataUser(leader.key()))
-        .try_lock_owned();
+    let (site, engine, key) = (&inventories.site, &inventories.site.local, leader.key());
+    let earlier_state = run_state(inventories, leader);
+    // The spare lets the container survive a prune, and the file lets the next agent start it. A full disk must not prevent the restart.
+    let _lock = site.mutex(LocalLock::DataUser(key)).try_lock_owned();
     let _ = engine.keep(leader.id()).await;
-    engine.act(Verb::Stop, leader.id(), parameters).await?;
-    wait_while_electing(inventories, leader).await;
-    let is_stopped = matches!(run_state(), Some(RunState::Stopped(_)));
-    if is_stopped && run_state() != earlier_state {
-        let message = format!(
-            "another command has stopped {} during its restart",
-            leader.name()
-        );
+    let _ = store::write(site, Stored::Restart, key.as_str(), &earlier_state).await;
+    let result = async {
+        engine.act(Verb::Stop, leader.id(), parameters).await?;
+        wait_while_electing(inventories, leader).await;
+        start_again(inventories, key, earlier_state).await
+    };
+    let result = result.await;
+    let _ = store::remove(site, Stored::Restart, key.as_str()).await;
+    result.map(|()| Change::Made)
+}
+
+/// Completes the restarts of an earlier process in the background.
+pub(crate) async fn resume(inventories: &Arc<Inventories>) {
+    let site = &inventories.site;
+    for key in store::list(site, Stored::Restart, None).await {
+        let inventories = Arc::clone(inventories);
+        site.spawn(async move {
+            let start = async || {
+                let state = store::read(&inventories.site, Stored::Restart, &key).await?;
+                start_again(&inventories, ContainerKey::new(&key), state.flatten()).await
+            };
+            // The node must first learn of the group's roles, and of a stop that it has missed.
+            sleep(RESUMPTION_DELAY).await;
+            while let Err(error) = start().await {
+                if !error.is_unavailable() {
+                    tracing::warn!(%error, "could not complete the restart of a leader");
+                    break;
+                }
+                sleep(RESUMPTION_DELAY).await;
+            }
+            let _ = store::remove(&inventories.site, Stored::Restart, &key).await;
+        });
+    }
+}
+
+fn run_state(inventories: &Inventories, container: &Container) -> Option<RunState> {
+    let desired = inventories.desired(&container.unit());
+    desired.run_state(container.number())
+}
+
+/// Starts a container that a restart has stopped. Fails if a command has stopped it, too, since it had the `earlier_state`.
+async fn start_again(
+    inventories: &Inventories,
+    key: &ContainerKey,
+    earlier_state: Option<RunState>,
+) -> Result<()> {
+    let engine = &inventories.site.local;
+    let removed = || Error::conflict("the container was removed during its restart");
+    let stopped = spares::inspect(inventories, key)
+        .await?
+        .ok_or_else(removed)?;
+    let state = run_state(inventories, &stopped);
+    if matches!(state, Some(RunState::Stopped(_))) && state != earlier_state {
+        let name = stopped.name();
+        let message = format!("another command has stopped {name} during its restart");
         return Err(Error::conflict(message));
     }
-    let removed = || Error::conflict(format!("{} was removed during its restart", leader.name()));
-    let listed = spares::find(inventories, leader.key()).await?;
-    let stopped = engine.inspect(listed.ok_or_else(removed)?.id()).await?;
     let live = Inspected::new(inventories, engine, &stopped);
     live.start(&[], &Parameters::default()).await?;
     let _ = engine.announce(&[stopped.id()]).await;
-    Ok(Change::Made)
+    Ok(())
 }
 
 /// Whether another member runs, and could become the leader.

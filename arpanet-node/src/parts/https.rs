@@ -82,6 +82,10 @@ impl UrlProxy for HttpsSubsystem {
         Box::pin(async move { self.https()?.prepare(directives).await })
     }
 
+    fn check_wildcard<'a>(&'a self, host: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.https()?.check_wildcard(host).await })
+    }
+
     fn wait_for_routes<'a>(&'a self, urls: &'a BTreeSet<String>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move { self.https()?.wait_for_routes(urls).await })
     }

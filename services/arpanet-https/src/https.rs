@@ -77,6 +77,20 @@ impl Https {
         self.preparation.run(&self.context, directives).await
     }
 
+    /// Checks that a wildcard such as `*.example.com` has a certificate, or can get one.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Conflict`] if it has none, and no DNS provider is set.
+    pub async fn check_wildcard(&self, host: &str) -> Result<()> {
+        self.context.secrets.sync().await;
+        let state = self.context.state();
+        if state.dns.provider.is_none() && state.needs_order(host, now()) {
+            let error = Error::new(ErrorKind::Conflict, status::NO_PROVIDER);
+            return Err(error.with_hint(status::PROVIDER_HINT));
+        }
+        Ok(())
+    }
+
     /// Returns when the replicas on this node have the present routes. Waits up to 10 s for the first certificates of these URLs.
     ///
     /// # Errors

@@ -11,8 +11,8 @@ use crate::settings;
 use crate::state::State;
 use crate::wildcards::{is_wildcard, name_to_order};
 
-const NO_PROVIDER: &str = "a wildcard needs a DNS challenge, and no DNS provider is set";
-const PROVIDER_HINT: &str = "run `arpanet2 https set --dns PROVIDER --env-file FILE`, or add your own certificate with `arpanet2 https add`";
+pub(crate) const NO_PROVIDER: &str = "a wildcard needs a DNS challenge, and no DNS provider is set";
+pub(crate) const PROVIDER_HINT: &str = "run `arpanet2 https set --dns PROVIDER --env-file FILE`, or add your own certificate with `arpanet2 https add`";
 
 /// Returns the way out for a stored certificate that Caddy refuses.
 pub(crate) fn refusal_hint(certificate: &Certificate) -> String {

@@ -52,9 +52,30 @@ pub(super) async fn prepare(inventories: &Inventories, plan: &Plan) -> Result<()
     };
     check(inventories, plan).await?;
     let directives = UrlClaim::directives_of(all_labels);
-    let prepared = proxy.prepare(directives.as_ref().map(|(id, text)| (id.as_str(), *text)));
+    let prepared = async {
+        for host in new_wildcards(inventories, plan) {
+            proxy.check_wildcard(&host).await?;
+        }
+        let directives = directives.as_ref().map(|(id, text)| (id.as_str(), *text));
+        proxy.prepare(directives).await
+    };
     let context = format!("{} cannot have its URL", plan.replica());
     Ok(prepared.await.map_err(|error| error.context(context))?)
+}
+
+/// Returns the wildcards with HTTPS that a planned container adds to the cluster. A lost certificate must not prevent a move or a deploy.
+fn new_wildcards(inventories: &Inventories, plan: &Plan) -> Vec<String> {
+    let claim = UrlClaim::of(plan.settings.labels());
+    let mut urls = claim.map(|claim| claim.urls).unwrap_or_default();
+    urls.retain(|url| url.is_wildcard() && url.is_secure());
+    if !urls.is_empty() {
+        let (nodes, holders) = (inventories.site.nodes(), inventories.url_holders());
+        let containers = nodes.containers().chain(&holders);
+        for other in containers.filter_map(|known| known.url_claim()) {
+            urls.retain(|url| !other.urls.contains(url));
+        }
+    }
+    urls.iter().map(|url| url.host().to_owned()).collect()
 }
 
 /// Fails if a planned container cannot have its URLs, for a reason that the survey lacks.

@@ -109,6 +109,12 @@ pub trait UrlProxy: std::fmt::Debug + Send + Sync {
         directives: Option<(&'a str, &'a str)>,
     ) -> BoxFuture<'a, arpanet_core::Result<()>>;
 
+    /// Checks that a wildcard such as `*.example.com` has a certificate, or can get one.
+    ///
+    /// # Errors
+    /// If its URL would never serve.
+    fn check_wildcard<'a>(&'a self, host: &'a str) -> BoxFuture<'a, arpanet_core::Result<()>>;
+
     /// Returns when the replicas on this node have the present routes. Waits briefly for the first certificates of the changed `urls`.
     ///
     /// # Errors

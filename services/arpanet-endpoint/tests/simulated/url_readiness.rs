@@ -214,6 +214,31 @@ async fn a_proxy_that_refuses_the_routes_fails_a_command_and_a_dead_one_does_not
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_new_wildcard_with_https_needs_a_dns_provider() {
+    let cluster = start().await;
+    let set_provider = |is_set| {
+        for host in &cluster.hosts {
+            host.engine.state().has_dns_provider = is_set;
+        }
+    };
+    let (docker, wildcard) = (cluster.docker(1), || web("https://*.example.com"));
+    set_provider(false);
+    assert_refused(docker.up(&[wildcard()]).await, &["no DNS provider"]);
+    let spec = customer("acme", "https://*.acme.test");
+    cluster.apply(1, &spec).await.unwrap_err();
+    docker.up(&[web("http://*.example.com")]).await.unwrap();
+    assert_refused(docker.up(&[wildcard()]).await, &["no DNS provider"]);
+    wait(10).await;
+    set_provider(true);
+    docker.up(&[wildcard()]).await.unwrap();
+    set_provider(false);
+    docker
+        .up(&[wildcard().label("version", "2")])
+        .await
+        .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_url_is_paused_while_its_service_waits_for_a_restore() {
     let mut cluster = start().await;
     cluster.docker(0).up(&[with_data().on(2)]).await.unwrap();

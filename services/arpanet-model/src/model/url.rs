@@ -50,6 +50,11 @@ impl Url {
         percent_decode_str(self.parts().1).decode_utf8_lossy()
     }
 
+    /// Whether it uses HTTPS.
+    pub fn is_secure(&self) -> bool {
+        self.0.starts_with("https://")
+    }
+
     /// Whether its host name begins with `*.`.
     pub fn is_wildcard(&self) -> bool {
         self.host().starts_with('*')

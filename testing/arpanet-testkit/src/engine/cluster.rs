@@ -50,6 +50,15 @@ impl UrlProxy for FakeProxy {
         Box::pin(async { Ok(()) })
     }
 
+    fn check_wildcard<'a>(&'a self, _: &'a str) -> BoxFuture<'a, arpanet_core::Result<()>> {
+        Box::pin(async {
+            if !self.engine.state().has_dns_provider {
+                return Err(Error::new(ErrorKind::Conflict, "no DNS provider is set"));
+            }
+            Ok(())
+        })
+    }
+
     fn wait_for_routes<'a>(
         &'a self,
         _: &'a BTreeSet<String>,

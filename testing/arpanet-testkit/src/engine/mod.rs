@@ -118,6 +118,8 @@ pub struct EngineState {
     pub response_bytes: usize,
     /// The URLs that its host's proxy had after each command that has waited for it. With `None`, the proxy refuses them.
     pub proxy_loads: Option<Vec<Vec<ServiceUrl>>>,
+    /// Whether its host's proxy can get the certificate of a wildcard.
+    pub has_dns_provider: bool,
     /// The exit codes of the commands in containers, by their ids.
     execs: BTreeMap<String, i64>,
     /// The engines that also get each image that this one loads, because none can copy it.
@@ -169,6 +171,7 @@ impl FakeEngine {
             response_bytes: 0,
             creation_delay: Duration::ZERO,
             proxy_loads: Some(Vec::new()),
+            has_dns_provider: true,
             execs: BTreeMap::new(),
             siblings: Vec::new(),
             ailment: watch::Sender::default(),

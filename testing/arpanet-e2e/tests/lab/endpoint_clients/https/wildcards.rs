@@ -98,12 +98,12 @@ fn each_name_gets_the_challenge_that_works_and_no_output_has_the_credentials() {
         lab.expect_error("node1", &format!("https set {arguments}"), 2, &[cause]);
     }
     let any = site.other_project("any", "labels: {arpanet.url: 'https://*.apps.example.com'}");
-    site.run("node1", &any);
-    let status = wait_for_status(&site, "no DNS provider is set");
-    assert_contains(&status, &["https set --dns"]);
+    let refusal = site.try_run("node1", &any).err;
+    assert_contains(&refusal, &["no DNS provider is set", "https set --dns"]);
     assert_eq!(site.logged("Added order"), 0);
 
     lab.arpanet2("node1", &set_provider(&site, MISSING_PROVIDER));
+    site.run("node1", &any);
     let mut outputs = vec![wait_for_status(&site, "fork/exec ***")];
     outputs.extend(["https", "https --json"].map(|command| lab.arpanet2("node3", command)));
     outputs.extend(HOSTS.map(|host| lab.log(host)));

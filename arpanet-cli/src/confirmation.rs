@@ -94,7 +94,7 @@ pub(crate) async fn describe_data(
     let data = client.applications().await?.data.remove(&node);
     let services = backups::known_services(client).await?;
     let own = data.map(|data| format!(
-        "the cluster gives up the data of {name}. It stays on that host, and new containers wait until you restore or decline it:{}",
+        "the cluster gives up the data of {name}. It stays on that host, and new containers wait until you restore or decline it, unless they have the label arpanet.group.replace:{}",
         list_data(&data)
     ));
     let plan = client

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 pub use super::exit::Exit;
 use crate::backup::AwaitedData;
+use crate::deployments::release::FailedDeploy;
 use crate::deployments::revision::Revision;
 use crate::relocation::{FailoverObstacle, ProtectedContainer};
 use crate::{NodeAddr, time_format};
@@ -61,6 +62,12 @@ pub struct Applications {
     /// The projects that were not deployed since their last rollback, each with the services that rollbacks have changed.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub rolled_back: BTreeMap<String, BTreeSet<String>>,
+    /// The latest failed deploy of each project that has got no release since.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub failed_deploys: BTreeMap<String, FailedDeploy>,
+    /// The containers without a service that keep crashing, also while they run.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub crash_loops: BTreeMap<NodeAddr, BTreeSet<String>>,
     /// The URLs of all services, sorted by host name and path.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub urls: Vec<ServiceUrl>,
@@ -269,7 +276,7 @@ pub struct ApplicationService {
     pub group_replace: bool,
     /// Whether it is a missing member of a group that has got another version meanwhile. Only a deploy then creates it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_outdated: bool,
+    pub has_missed_version: bool,
 }
 
 /// The replacement of a service's containers by successors.
@@ -361,7 +368,7 @@ impl ApplicationService {
             copy_failure: None,
             group: None,
             group_replace: false,
-            is_outdated: false,
+            has_missed_version: false,
         }
     }
 

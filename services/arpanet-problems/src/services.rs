@@ -299,7 +299,7 @@ fn of_application(
         .any(|container| container.cause == Some(Cause::GivenUp));
     let group = running_group(state, service).filter(|_| is_given_up);
     if let Some(group) = group {
-        let creation = if service.group_replace && service.is_outdated {
+        let creation = if service.group_replace && service.has_missed_version {
             format!("it has missed a change of its version, so then run `{deploy}`")
         } else if service.group_replace {
             "the cluster creates it there as soon as the other members are ready, and have their leader or a majority".to_owned()
@@ -309,7 +309,7 @@ fn of_application(
             )
         };
         hints.push(format!(
-            "it needs a host without a member of the group {group}, which `arpanet2 add-host` adds; {creation}"
+            "it needs a host without a member of the group {group}; if there is none, run `arpanet2 add-host`; {creation}"
         ));
     } else if let Some(hint) = super::backups::restore_hint(state, name) {
         hints.push(hint);

@@ -47,7 +47,7 @@ pub(crate) async fn note_request(
     missing.retain(|unit| inventories.replicas_of(&nodes, unit).is_empty());
     for unit in missing {
         inventories
-            .store_intent(&unit, Intent::SetOutdated(true))
+            .store_intent(&unit, Intent::SetMissedVersion(true))
             .await?;
     }
     Ok(())
@@ -57,7 +57,7 @@ pub(crate) async fn note_request(
 pub(crate) async fn note_creation(inventories: &Inventories, service: &ServiceId) -> Result<()> {
     if inventories.desired(service).has_missed_version() {
         inventories
-            .store_intent(service, Intent::SetOutdated(false))
+            .store_intent(service, Intent::SetMissedVersion(false))
             .await?;
     }
     Ok(())

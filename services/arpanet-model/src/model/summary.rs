@@ -284,6 +284,11 @@ impl ContainerSummary {
             .is_some_and(|details| details.condition.cause == Some(Cause::Interrupted))
     }
 
+    /// Whether it serves, or is about to. The inventories can lag behind its start.
+    pub fn is_active(&self) -> bool {
+        (self.is_running || self.is_unstarted()) && !self.place().is_retired()
+    }
+
     /// Whether nothing has tried to start it yet.
     pub fn is_unstarted(&self) -> bool {
         self.state() == ServingState::Created || self.is_abandoned()

@@ -174,14 +174,11 @@ pub fn url_table<'a>(
         |(known, state): (&'a ContainerSummary, _)| Some((known, state, known.url_claim()?));
     let mut claims = Vec::from_iter(containers.iter().copied().filter_map(with_claim));
     let owners = host_owners(claims.iter().map(|(.., claim)| *claim));
-    let is_active = |known: &ContainerSummary| {
-        (known.is_running || known.is_unstarted()) && !known.place().is_retired()
-    };
     // The last container decides. Directives such as a password apply before a new version starts, and until the old one has left.
     claims.sort_by_key(|(known, _, claim)| {
         let has_directives = claim.directives.is_some();
         (
-            is_active(known),
+            known.is_active(),
             claim.has_access_rule,
             has_directives,
             known.is_serving(),
@@ -213,7 +210,7 @@ pub fn url_table<'a>(
             // The way to the containers changes only when a new version serves.
             let rank = (
                 known.is_serving() && state.is_running(),
-                is_active(known),
+                known.is_active(),
                 known.placed_at(),
             );
             if ranks.get(url).is_none_or(|best| rank >= *best) {

@@ -64,7 +64,7 @@ pub(super) fn describe(
                 project.retain(|_, other| other.project() == state.project());
                 service.failed_after_release = Project(project).current_release();
             }
-            service.is_outdated = state.has_missed_version();
+            service.has_missed_version = state.has_missed_version();
             service.overruled = state.overruled().map(StoredRevision::describe);
         }
         services.push(service);

@@ -64,14 +64,9 @@ pub(crate) async fn on_request(
     find_among(site, container, ports).await
 }
 
-/// Whether a container serves, or is about to. The inventories can lag behind its start.
-fn is_active(known: &&ContainerSummary) -> bool {
-    (known.is_running || known.is_unstarted()) && !known.place().is_retired()
-}
-
 /// Returns the ports that the directives of active containers name.
 fn upstreams(nodes: &Nodes) -> Vec<Upstream> {
-    let active = nodes.containers().filter(is_active);
+    let active = nodes.containers().filter(|known| known.is_active());
     let claims = active.filter_map(ContainerSummary::url_claim);
     claims.flat_map(|claim| claim.upstreams.clone()).collect()
 }
@@ -98,7 +93,7 @@ pub(crate) fn containers_of<'a>(
 ) -> Vec<(&'a Engine, &'a ContainerSummary)> {
     let mut found = Vec::new();
     for node in nodes.iter() {
-        for known in node.containers().filter(is_active) {
+        for known in node.containers().filter(|known| known.is_active()) {
             if let Some(engine) = nodes.engine(node.address)
                 && is_of(known, service)
             {
@@ -195,13 +190,13 @@ pub(crate) async fn wait_for_upstream(
     for node in nodes.iter() {
         for known in node.containers().filter(|known| is_of(known, service)) {
             let Some(engine) = nodes.engine(node.address) else {
-                has_active |= is_active(&known);
+                has_active |= known.is_active();
                 continue;
             };
             // The inventories can lag behind a start or a stop.
             let is_active = match engine.inspect(&known.id).await {
                 Ok(container) => ACTIVE_STATES.contains(&container.status()),
-                Err(_) => is_active(&known),
+                Err(_) => known.is_active(),
             };
             if is_active && !known.place().is_retired() {
                 has_active = true;

@@ -73,8 +73,8 @@ pub enum Intent<'a> {
     },
     /// Notes whether the deploy of the current revision has failed.
     SetFailed(bool),
-    /// Notes whether the current revision [is outdated](super::RevisionNotes::is_outdated).
-    SetOutdated(bool),
+    /// Notes whether the current revision [has missed a version](super::RevisionNotes::has_missed_version).
+    SetMissedVersion(bool),
     /// Logs the service in a release of its project.
     Release {
         header: &'a ReleaseHeader,
@@ -155,9 +155,9 @@ impl Draft {
                     revision.notes.has_failed = has_failed;
                 }
             }),
-            Intent::SetOutdated(is_outdated) => {
+            Intent::SetMissedVersion(has_missed_version) => {
                 self.annotate(|index, revision| {
-                    revision.notes.is_outdated = is_outdated && index == 0
+                    revision.notes.has_missed_version = has_missed_version && index == 0
                 });
             }
             Intent::Release {
@@ -327,7 +327,7 @@ impl Draft {
             }
             current => revision.number = current.map_or(last_number, |current| current.number) + 1,
         }
-        revision.notes.is_outdated = false;
+        revision.notes.has_missed_version = false;
         history.insert(0, revision);
         *history = distinct(history);
     }

@@ -2,12 +2,12 @@
 //!
 //! As with the [releases](super::releases), each service stores its own part.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::deployment::{FailedDeploy, Release};
 use serde::{Deserialize, Serialize};
 
-use super::{DesiredState, Project, ReleaseKind, ReleaseLog};
+use super::{DesiredState, DesiredStates, Project, ReleaseKind, ReleaseLog};
 use crate::model::inventory::is_default;
 use crate::model::{Caller, ServiceId};
 
@@ -77,7 +77,30 @@ impl ReleaseLog {
     }
 }
 
+/// Returns the latest failed deploy of each project that has got no release since.
+pub fn failed_deploys(states: &DesiredStates) -> BTreeMap<String, FailedDeploy> {
+    let with_failures = (states.values()).filter(|state| !state.releases.failures.is_empty());
+    let names = BTreeSet::from_iter(with_failures.map(DesiredState::project));
+    let of_project = |name: &str| {
+        let own = states.iter().filter(|(_, state)| state.project() == name);
+        let own = own.map(|(service, state)| (service.clone(), state.clone()));
+        Some((name.to_owned(), Project(own.collect()).last_failure()?))
+    };
+    names.into_iter().filter_map(of_project).collect()
+}
+
 impl Project {
+    /// Returns the latest failure, unless a deploy has succeeded since. That can also continue the current release.
+    fn last_failure(&self) -> Option<FailedDeploy> {
+        let (current, latest) = (
+            *self.headers().first()?,
+            self.failures().into_iter().next()?,
+        );
+        let is_last = Some(latest.release) == self.current_release()
+            && (latest.release_name.is_none() || latest.deploy.failed_at >= current.deployed_at);
+        is_last.then_some(latest.deploy)
+    }
+
     /// Returns the number of the current release, or `None` if the project has none, or has ended.
     pub fn current_release(&self) -> Option<u64> {
         let exists = self.values().any(DesiredState::exists);
@@ -139,9 +162,10 @@ impl Project {
 }
 
 impl DesiredState {
-    /// Whether the current revision [is outdated](super::RevisionNotes::is_outdated).
+    /// Whether the current revision [has missed a version](super::RevisionNotes::has_missed_version).
     pub fn has_missed_version(&self) -> bool {
-        self.current().is_some_and(|own| own.notes.is_outdated)
+        self.current()
+            .is_some_and(|own| own.notes.has_missed_version)
     }
 
     /// Whether the service should run a revision whose deploy has failed, and which no release has.

@@ -61,7 +61,7 @@ pub struct RevisionNotes {
     pub is_untried: bool,
     /// Whether a command has requested another version for its group while this member was missing. This is not part of a [`Revision`].
     #[serde(skip_serializing_if = "is_default")]
-    pub is_outdated: bool,
+    pub has_missed_version: bool,
 }
 
 impl StoredRevision {

@@ -2,6 +2,8 @@
 //!
 //! Their [keys](AnyContainer::key) identify them, because a container that a prune has removed returns with another id.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::OwnedMutexGuard;
@@ -9,8 +11,9 @@ use tokio::sync::OwnedMutexGuard;
 use super::DataAccess;
 use super::sharing::users;
 use super::source::{Part, Source};
-use crate::docker::{Container, ContainerKey, Parameters, Settings, Status};
+use crate::docker::{Container, ContainerKey, Parameters, Settings, Status, labels};
 use crate::error::Result;
+use crate::inventory::job_runs::{self, JobPause};
 use crate::model::{AnyContainer, Details, RunState, UrlClaim};
 use crate::services::spares;
 use crate::services::start::Inspected;
@@ -42,6 +45,20 @@ impl DataAccess {
         let is_server = settings.restarts_always() || !settings.bindings().is_empty();
         let is_known_job = desired.current().is_some_and(|it| desired.is_job(it));
         container.labels().is_command() || (!is_server && (has_completed || is_known_job))
+    }
+
+    /// Pauses the scheduled jobs of all projects that mount some data, because a run can also write to it over the network.
+    pub(super) async fn pause_jobs(&self, parts: &[Part]) -> Result<Vec<JobPause>> {
+        let (inventories, mut pauses) = (&self.services.inventories, Vec::new());
+        if !inventories.jobs.ids().is_empty() {
+            let users = users(&inventories.site, parts, false).await?;
+            for project in
+                BTreeSet::from_iter(users.iter().map(|user| user.labels().get(labels::PROJECT)))
+            {
+                pauses.push(job_runs::pause(inventories, project).await?);
+            }
+        }
+        Ok(pauses)
     }
 
     /// Returns the containers that mount some data in the order of their starts, and protects them from prunes for an hour.
@@ -78,7 +95,7 @@ impl DataAccess {
         let engine = &inventories.site.local;
         for user in users.iter().rev() {
             let Some(container) =
-                spares::inspect(inventories, ContainerKey::new(&user.key)).await?
+                spares::find_inspected(inventories, ContainerKey::new(&user.key)).await?
             else {
                 continue;
             };
@@ -109,7 +126,7 @@ impl DataAccess {
         for user in users {
             let start = async {
                 let Some(container) =
-                    spares::inspect(inventories, ContainerKey::new(&user.key)).await?
+                    spares::find_inspected(inventories, ContainerKey::new(&user.key)).await?
                 else {
                     return Ok(());
                 };

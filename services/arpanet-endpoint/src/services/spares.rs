@@ -136,7 +136,7 @@ pub(crate) async fn find(
 }
 
 /// Same as [`find`], and inspects the container.
-pub(crate) async fn inspect(
+pub(crate) async fn find_inspected(
     inventories: &Inventories,
     key: &ContainerKey,
 ) -> Result<Option<Container>> {

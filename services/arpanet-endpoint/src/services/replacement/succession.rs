@@ -100,7 +100,7 @@ async fn start_again(
 ) -> Result<()> {
     let engine = &inventories.site.local;
     let removed = || Error::conflict("the container was removed during its restart");
-    let stopped = spares::inspect(inventories, key)
+    let stopped = spares::find_inspected(inventories, key)
         .await?
         .ok_or_else(removed)?;
     let state = run_state(inventories, &stopped);

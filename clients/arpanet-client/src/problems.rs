@@ -93,6 +93,14 @@ pub enum ProblemKind {
     Restarted,
     /// No member of a group passes its leader check, or several do.
     Leader,
+    /// A deploy of a project has failed in the last 24 hours, and none has added a release since.
+    DeployFailed,
+    /// The node that stores the latest backup of a service is unreachable.
+    UnreachableBackup,
+    /// The last run of a job has failed, has timed out or is lost, or the job has missed a run.
+    Job,
+    /// The responses of a URL have mostly had a status from 500 to 599 for a minute.
+    ServerErrors,
     /// A kind of a later version.
     #[serde(other)]
     Unknown,
@@ -119,6 +127,8 @@ impl ProblemKind {
         Self::Backup,
         Self::Alerts,
         Self::Leader,
+        Self::ServerErrors,
+        Self::Job,
     ];
 }
 
@@ -142,7 +152,7 @@ pub enum ProblemLevel {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Subject {
-    /// `node`, `container`, `service`, `group`, `network`, `port`, `url`, `proxy` or `receiver`.
+    /// `node`, `container`, `service`, `job`, `group`, `network`, `port`, `url`, `proxy` or `receiver`.
     pub kind: String,
     /// The address of a node, `NODE/NAME` for a container, or else the name.
     pub id: String,

@@ -122,6 +122,21 @@ fn of_service(state: &ClusterState, service: &ServiceBackups) -> Vec<Problem> {
     problems
 }
 
+/// Skips a backup on the node with the data, whose loss [`of_service`] reports.
+fn of_unreachable_backup(state: &ClusterState, service: &ServiceBackups) -> Option<Problem> {
+    let node = service.latest()?.node?;
+    if state.is_current(node) || (service.schedule.is_some() && service.node == Some(node)) {
+        return None;
+    }
+    let (name, place) = (&service.name, state.node_name(node));
+    let message = format!("the latest backup of {name} is unreachable");
+    let hint =
+        format!("bring {place} back, or make a new one with `arpanet2 backups create {name}`");
+    let problem = Problem::new(ProblemKind::UnreachableBackup, Warning, message, hint);
+    let problem = problem.detail(format!("Only {place} has it."));
+    Some(problem.about([Subject::new("service", name)]))
+}
+
 pub(super) fn of_services(state: &ClusterState) -> Vec<Problem> {
     let services = &state.backups.services;
     let mut problems = of_awaited_data(state);
@@ -130,6 +145,7 @@ pub(super) fn of_services(state: &ClusterState) -> Vec<Problem> {
             .iter()
             .flat_map(|service| of_service(state, service)),
     );
+    problems.extend((services.iter()).filter_map(|service| of_unreachable_backup(state, service)));
     let is_on_own_host = |service: &&ServiceBackups| {
         let place = service.latest().and_then(|latest| latest.node);
         service.schedule.is_some() && place.is_some() && place == service.node

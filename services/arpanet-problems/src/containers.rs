@@ -67,7 +67,10 @@ pub(super) fn of_containers(state: &ClusterState, known: &[Problem]) -> Vec<Prob
                 "read its log, and correct the cause; `arpanet2 rm -f --node {node} {name}` removes it"
             )
         };
+        let crash_loops = state.applications.crash_loops.get(node);
+        let is_looping = crash_loops.is_some_and(|names| names.contains(name.as_str()));
         match (container.state, state.health.get(&(*node, name.clone()))) {
+            (ContainerState::Running, _) if is_looping => add("restarts repeatedly", None, &hint()),
             // An invalid check counts as failing, and is reported as a setting.
             (ContainerState::Running, Some(ContainerHealth::Failing { why }))
                 if why != DRAINED_REASON

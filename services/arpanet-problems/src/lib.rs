@@ -6,6 +6,7 @@ mod backups;
 mod containers;
 mod engines;
 mod exits;
+mod jobs;
 mod leaders;
 mod nodes;
 mod ports;
@@ -26,6 +27,7 @@ use arpanet_core::backup::BackupsStatus;
 use arpanet_core::cluster::{MembershipProblem, MembershipProblemKind, NodeStatus};
 use arpanet_core::health::ContainerHealth;
 use arpanet_core::ingress::IngressStatus;
+use arpanet_core::job::JobStatus;
 use arpanet_core::runtime::Container;
 use arpanet_core::{ContainerName, NodeAddr};
 
@@ -56,6 +58,8 @@ pub struct ClusterState {
     pub https: HttpsStatus,
     /// The backups of services.
     pub backups: BackupsStatus,
+    /// The jobs of services.
+    pub jobs: Vec<JobStatus>,
     /// The receivers of alerts.
     pub receivers: Vec<Receiver>,
     /// The containers of all nodes.
@@ -77,6 +81,7 @@ impl From<Status> for ClusterState {
             applications: Arc::default(),
             https: HttpsStatus::default(),
             backups: BackupsStatus::default(),
+            jobs: Vec::new(),
             receivers: Vec::new(),
             containers: Vec::new(),
             health: BTreeMap::new(),
@@ -107,12 +112,15 @@ impl ClusterState {
             problems.extend(leaders::of_groups(self));
             problems.extend(exits::of_services(self));
             problems.extend(revisions::of_rollbacks(self));
+            problems.extend(revisions::of_undone_deploys(self));
             problems.extend(ports::of_ingress(self));
             problems.extend(ports::of_home_nodes(self));
             problems.extend(urls::of_routes(self));
             problems.extend(urls::of_closed_ports(self));
+            problems.extend(urls::of_server_errors(self));
             problems.extend(urls::of_certificates(self));
             problems.extend(backups::of_services(self));
+            problems.extend(jobs::of_jobs(self));
             problems.extend(alerts::of_receivers(self));
             problems.extend(containers::of_containers(self, &problems));
             problems.extend(containers::of_conflicts(self));

@@ -1,11 +1,46 @@
 //! The services that might run another version than their operator expects.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, UNIX_EPOCH};
 
 use arpanet_core::application::{ApplicationService, Cause, ServingState};
 
-use super::ProblemLevel::Warning;
+use super::ProblemLevel::{Note, Warning};
 use super::{ClusterState, Problem, ProblemKind, Subject, abbreviate, describe_container};
+
+/// The times for which a failed deploy is a warning, and a note. The cluster does not learn of a later `up` that changes nothing.
+const FAILURE_WARNING_TIME: Duration = Duration::from_hours(1);
+const FAILURE_NOTE_TIME: Duration = Duration::from_hours(24);
+
+/// Skips a project of which a service [keeps the failed version](of_failed_deploy).
+pub(super) fn of_undone_deploys(state: &ClusterState) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    for (project, failure) in &state.applications.failed_deploys {
+        let keeps_version = |service: &ApplicationService| {
+            service.failed_after_release.is_some() && service.project.as_ref() == Some(project)
+        };
+        let age = now.saturating_sub(Duration::from_secs(failure.failed_at));
+        if age >= FAILURE_NOTE_TIME || state.applications.services.iter().any(keeps_version) {
+            continue;
+        }
+        let level = if age < FAILURE_WARNING_TIME {
+            Warning
+        } else {
+            Note
+        };
+        let message = format!("a deploy of {project} has failed");
+        let hint = format!(
+            "correct the cause, and deploy again; `arpanet2 history {project}` lists its changes"
+        );
+        let services = failure.services.iter();
+        let problem = Problem::new(ProblemKind::DeployFailed, level, message, hint)
+            .detail(format!("The cause: {}.", failure.cause))
+            .about(services.map(|service| Subject::new("service", &service.name)));
+        problems.push(problem);
+    }
+    problems
+}
 
 pub(super) fn of_rollbacks(state: &ClusterState) -> impl Iterator<Item = Problem> {
     let projects = state.applications.rolled_back.iter();

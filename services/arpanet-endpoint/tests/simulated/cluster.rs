@@ -204,6 +204,10 @@ impl SimulatedCluster {
     }
 
     pub(crate) async fn all_problems(&self, host: usize) -> Vec<Problem> {
+        self.state(host).await.problems()
+    }
+
+    pub(crate) async fn state(&self, host: usize) -> ClusterState {
         let node = self.node(host);
         let nodes = node.nodes().await.unwrap();
         let details: Status = serde_json::from_value(json!({
@@ -213,11 +217,12 @@ impl SimulatedCluster {
         }))
         .unwrap();
         let mut state = ClusterState::from(details);
+        state.jobs = self.api(host).jobs().await.unwrap();
         (state.applications, state.ingress) = (
             node.applications(),
             [node.ingress(), node.published_ports()].concat(),
         );
-        state.problems()
+        state
     }
 
     /// Same as [`problems`](Self::problems), as one text.

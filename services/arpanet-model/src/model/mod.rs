@@ -3,6 +3,7 @@
 mod access;
 pub mod addresses;
 pub mod backup;
+pub mod calendar;
 mod caller;
 mod capability;
 mod condition;
@@ -13,6 +14,8 @@ mod files;
 mod identity;
 pub mod image_labels;
 mod inventory;
+pub mod job;
+pub mod job_record;
 mod lost;
 mod lost_data;
 mod member;
@@ -40,8 +43,8 @@ pub use self::data::{Data, DataKind, stores_data};
 pub use self::desired::{
     DesiredState, DesiredStates, Difference, Failure, Intent, NUMBER_MARK, Observation,
     OpenOperation, OperationKind, PendingRollout, Project, ReleaseHeader, ReleaseKind, ReleaseLog,
-    RevisionNotes, RunState, ServiceVersion, StoredRevision, by_service, merge_states,
-    name_pattern, replica_name, rolled_back,
+    RevisionNotes, RunState, ServiceVersion, StoredRevision, by_service, failed_deploys,
+    merge_states, name_pattern, replica_name, rolled_back,
 };
 pub use self::files::{CopiedFiles, Original, PathLocation, ProjectFiles, Readiness};
 pub use self::identity::{

@@ -15,7 +15,7 @@ use crate::inventory::{lost_data, url_holders, vanished};
 use crate::model::backup::Schedule;
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, DesiredStates, Difference, LostData, Place,
-    RunState, UrlClaim, Vanished, by_service, rolled_back, url_table,
+    RunState, UrlClaim, Vanished, by_service, failed_deploys, rolled_back, url_table,
 };
 
 const BACKUP_HINT: &str = "data does not fail over, so give it backups with the label `arpanet.backup=daily`, or accept that with `arpanet.failover=false`";
@@ -37,6 +37,10 @@ pub(super) fn summarize(snapshot: &Snapshot) -> Applications {
             false if is_stopped => Condition::new(ServingState::Stopped),
             false => snapshot.condition_of(source, container),
         };
+        if condition.state == ServingState::Restarting && container.service().is_none() {
+            let names = applications.crash_loops.entry(node).or_default();
+            names.insert(name.to_string());
+        }
         entries.push(Entry::new(node, container, condition));
     }
     applications.duplicates = selection.duplicates;
@@ -70,6 +74,7 @@ pub(super) fn summarize(snapshot: &Snapshot) -> Applications {
         entries.push(Entry::new(own.node, &own.container, condition.clone()));
     }
     applications.rolled_back = rolled_back(&desired);
+    applications.failed_deploys = failed_deploys(&desired);
     applications.services = services::describe(snapshot, &desired, entries);
     applications
 }

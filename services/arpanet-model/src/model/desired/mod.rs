@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::comparison::Difference;
 pub use self::intent::{Intent, Observation};
-pub use self::operations::{Failure, OpenOperation, OperationKind};
+pub use self::operations::{Failure, OpenOperation, OperationKind, failed_deploys};
 pub use self::releases::{
     Project, ReleaseHeader, ReleaseKind, ReleaseLog, ServiceVersion, rolled_back,
 };
@@ -318,6 +318,11 @@ impl DesiredState {
 
     pub fn current(&self) -> Option<&StoredRevision> {
         self.history().first()
+    }
+
+    /// Whether its current revision has [jobs](super::job).
+    pub fn has_jobs(&self) -> bool {
+        self.current().is_some_and(|current| current.notes.has_jobs)
     }
 
     /// Iterates over the revisions to which a rollback can return, with the latest one first. It can yield a revision twice.

@@ -7,6 +7,7 @@ use arpanet_core::label;
 use serde_json::{Value, json};
 
 use crate::docker::{Json, Settings, labels};
+use crate::model::{Workload, image_labels};
 
 /// The limit of all names together, in JSON. A record has several revisions.
 const MAX_BYTES: usize = 400;
@@ -44,24 +45,48 @@ impl Content<'_> {
 
     /// Returns its settings in each network. Clients differ in the empty fields that they send, and in the order of aliases.
     fn networks(&self) -> Value {
+        // Engines add the host name. Its default is the start of an id, which a moved container keeps.
+        let is_requested = |alias: &&str| {
+            let is_id = alias.len() == 12 && alias.bytes().all(|byte| byte.is_ascii_hexdigit());
+            !is_id && *alias != self.settings.host_name()
+        };
         let normalize = |(network, endpoint): (String, Value)| {
             let set = endpoint.entries().filter(|(_, value)| value.has_value());
             let mut fields = Value::from_iter(set.map(|(name, value)| (name, value.clone())));
-            fields["Aliases"] = json!(BTreeSet::from_iter(endpoint["Aliases"].texts()));
+            let aliases = endpoint["Aliases"].texts().filter(is_requested);
+            fields["Aliases"] = json!(BTreeSet::from_iter(aliases));
             (network, fields)
         };
         Value::from_iter(self.settings.endpoints().into_iter().map(normalize))
     }
 
-    /// Returns the other settings that have a value, by their names in Docker's API.
-    fn fields(&self) -> BTreeMap<String, String> {
-        let (settings, mut user_labels) = (&self.settings, self.settings.labels().to_map());
-        user_labels.retain(|name, value| {
+    /// Returns its labels, without those that Compose and the cluster set.
+    fn user_labels(&self) -> BTreeMap<String, String> {
+        let serves_own_host = Workload::of(self.settings.labels()).serves_own_host();
+        let mut all = self.settings.labels().to_map();
+        all.retain(|name, value| {
+            value.truncate(value.trim_end().len());
             !name.starts_with(labels::COMPOSE_PREFIX)
                 && name != label::REVISION
-                && !value.is_empty()
+                && !["", image_labels::default_of(name, serves_own_host)].contains(&value.as_str())
         });
-        let derived = json!({"Labels": user_labels, "NetworkingConfig": self.networks()});
+        all
+    }
+
+    /// Whether an engine reports this value if its client has requested none.
+    fn is_default(&self, name: &str, value: &Value) -> bool {
+        let memory = self.settings.json.field("HostConfig").field("Memory");
+        match name {
+            "RestartPolicy" => !self.settings.has_restart_policy(),
+            "MemorySwap" => value.as_i64() == memory.as_i64().map(|bytes| bytes.saturating_mul(2)),
+            _ => false,
+        }
+    }
+
+    /// Returns the other settings that have a value, by their names in Docker's API.
+    fn fields(&self) -> BTreeMap<String, String> {
+        let settings = &self.settings;
+        let derived = json!({"Labels": self.user_labels(), "NetworkingConfig": self.networks()});
         let general = settings
             .json
             .entries()
@@ -79,9 +104,7 @@ impl Content<'_> {
             };
             (name.clone(), text)
         };
-        // A client sends an empty name where an engine reports `no`.
-        let is_default = |name: &str| name == "RestartPolicy" && !settings.has_restart_policy();
-        all.filter(|(name, value)| value.has_value() && !is_default(name))
+        all.filter(|(name, value)| value.has_value() && !self.is_default(name, value))
             .map(to_text)
             .collect()
     }
@@ -128,6 +151,30 @@ mod tests {
         let changes = |name| content(name).changes_since(&content("no")).settings;
         assert!(changes("").is_empty());
         assert_eq!(changes("always"), ["RestartPolicy"]);
+    }
+
+    #[test]
+    fn omits_what_the_cluster_and_the_engine_have_added() {
+        let content = |user_labels: Value, aliases: &[&str], swap: i64| Content {
+            image_id: "sha256:1",
+            settings: Settings {
+                json: json!({
+                    "Hostname": "shop", "Labels": user_labels, "HostConfig": {"Memory": 64, "MemorySwap": swap},
+                    "NetworkingConfig": {"EndpointsConfig": {"shop": {"Aliases": aliases}}},
+                }),
+            },
+            files: BTreeMap::new(),
+        };
+        let requested = content(json!({label::PORT: "80"}), &["web"], 0);
+        let added = json!({label::PORT: "80 ", label::DISPOSABLE: "false", label::URL: ""});
+        let created = content(added, &["web", "shop", "0123456789ab"], 128);
+        assert_eq!(created.changes_since(&requested), Changes::default());
+        let changed = json!({label::PORT: "80", label::DISPOSABLE: "true"});
+        let changes = content(changed, &["web", "www"], 64).changes_since(&created);
+        assert_eq!(
+            changes.settings,
+            ["Labels", "MemorySwap", "NetworkingConfig"]
+        );
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use arpanet_core::label;
 
-use super::{DEFAULT_MODE, Workload, policy};
+use super::{DEFAULT_MODE, Workload, job, policy};
 use crate::docker::{Labels, Settings, labels};
 
 /// Gives each label that the container would inherit, and that the endpoint [reads](labels::READ), its default or an empty value.
@@ -19,18 +19,28 @@ pub fn override_inherited(settings: &mut Settings, image: Option<Labels<'_>>) {
             .chain(image.by_port(label::PROTOCOL)))
         .map(|(name, _)| name)
     });
-    for name in labels::READ.iter().copied().chain(with_ports) {
-        let default = match name {
-            label::DISPOSABLE | label::SHAREABLE => "false",
-            label::MODE => DEFAULT_MODE,
-            label::SOCKET if serves_own_host => policy::ENGINE_SOCKET,
-            label::SOCKET => policy::CLUSTER_SOCKET,
-            label::UNHEALTHY => policy::IGNORE_HEALTH,
-            _ => "",
-        };
+    let of_jobs = image.into_iter().flat_map(job::label_names);
+    for name in labels::READ
+        .iter()
+        .copied()
+        .chain(with_ports)
+        .chain(of_jobs)
+    {
         if image.is_none_or(|image| image.has(name)) && settings.labels().setting(name).is_empty() {
-            settings.set_label(name, default);
+            settings.set_label(name, default_of(name, serves_own_host));
         }
+    }
+}
+
+/// Returns the value with which a label has the same effect as its absence.
+pub(crate) fn default_of(name: &str, serves_own_host: bool) -> &'static str {
+    match name {
+        label::DISPOSABLE | label::SHAREABLE => "false",
+        label::MODE => DEFAULT_MODE,
+        label::SOCKET if serves_own_host => policy::ENGINE_SOCKET,
+        label::SOCKET => policy::CLUSTER_SOCKET,
+        label::UNHEALTHY => policy::IGNORE_HEALTH,
+        _ => "",
     }
 }
 

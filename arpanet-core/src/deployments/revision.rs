@@ -148,7 +148,7 @@ pub enum PastVersion {
 }
 
 impl PastVersion {
-    /// The number of lines that the cluster keeps from the log of each replica.
+    /// The number of lines that `past_logs` returns of each replica.
     pub const MAX_LOG_LINES: usize = 1_000;
     /// The limit of those lines together, in bytes.
     pub const MAX_LOG_BYTES: usize = 64 << 10;

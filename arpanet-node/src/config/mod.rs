@@ -102,6 +102,10 @@ pub struct HostConfig {
     pub unprivileged_api_access: bool,
     /// Whether this node serves its Docker API also without TLS. The default is `true`.
     pub docker_api_plaintext: Option<bool>,
+    /// The days for which this node keeps the log of a removed container. The default is 7.
+    pub kept_logs_days: Option<u32>,
+    /// The limit of those logs together, in MiB. The default is 1024.
+    pub kept_logs_mib: Option<u32>,
 }
 
 /// The format of the agent's log.

@@ -7,13 +7,13 @@ use ipnet::Ipv4Net;
 use toml::Value;
 
 use self::ValueType::{
-    Boolean, Choice, Domain, ListenAddress, Networks, Path, Port, PrefixLength, Ranges, Servers,
-    Text,
+    Boolean, Choice, Domain, ListenAddress, Networks, Number, Path, Port, PrefixLength, Ranges,
+    Servers, Text,
 };
 use crate::host::resolv_conf::DNS_PORT;
 
 /// All keys, in the order of the template.
-pub(super) const KEYS: [(&str, ValueType); 33] = [
+pub(super) const KEYS: [(&str, ValueType); 35] = [
     ("state_dir", Path),
     ("run_dir", Path),
     ("name", Text),
@@ -29,6 +29,8 @@ pub(super) const KEYS: [(&str, ValueType); 33] = [
     ("subnet_size", PrefixLength),
     ("runtime", Choice(&["docker", "process"])),
     ("docker_socket", Path),
+    ("kept_logs_days", Number),
+    ("kept_logs_mib", Number),
     ("stack", Choice(&["embedded", "classic"])),
     ("overlay", Choice(&["wireguard", "weave"])),
     ("tunnel", Choice(&["auto", "kernel", "user"])),
@@ -57,6 +59,7 @@ pub(super) enum ValueType {
     Domain,
     Boolean,
     Choice(&'static [&'static str]),
+    Number,
     Port,
     PrefixLength,
     ListenAddress,
@@ -85,6 +88,7 @@ impl ValueType {
                 _ => return None,
             },
             Choice(names) => lower.filter(|name| names.contains(&name.as_str()))?.into(),
+            Number => text?.parse::<u32>().ok()?.into(),
             Port => i64::from(text?.parse::<u16>().ok()?).into(),
             PrefixLength => text?.trim_start_matches('/').parse::<u8>().ok()?.into(),
             ListenAddress => listen_address(&lower?)?.to_string().into(),
@@ -102,6 +106,7 @@ impl ValueType {
             Path => "a path",
             Domain => "a domain",
             Boolean => "true or false",
+            Number => "a whole number without a unit",
             Port => "a port up to 65535",
             PrefixLength => "a prefix length from 16 to 29",
             ListenAddress => "IP:PORT, localhost:PORT, or :PORT for all IPv4 addresses",

@@ -45,6 +45,8 @@ impl ResolvedSettings {
             docker: helper.map(|helper| DockerSettings {
                 engine: config.docker_config(),
                 has_plaintext_api: config.docker_api_plaintext.unwrap_or(true),
+                kept_logs_days: config.kept_logs_days,
+                kept_logs_mib: config.kept_logs_mib,
                 helper,
             }),
             is_agent: plan.is_agent,

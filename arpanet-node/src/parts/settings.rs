@@ -43,5 +43,7 @@ impl ResolvedSettings {
 pub(crate) struct DockerSettings {
     pub(crate) engine: DockerConfig,
     pub(crate) has_plaintext_api: bool,
+    pub(crate) kept_logs_days: Option<u32>,
+    pub(crate) kept_logs_mib: Option<u32>,
     pub(crate) helper: HelperProgram,
 }

@@ -1,4 +1,6 @@
-//! `arpanet2 logs --service NAME`: the output of all containers of a service, line by line.
+//! `arpanet2 logs --service NAME`: the output of the existing containers of a service, line by line.
+//!
+//! This reads what a [search](super::search) cannot: the containers with the label `arpanet.service`, and all on a node without Docker.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -27,6 +29,25 @@ const MAX_LINE_BYTES: usize = 64 << 10;
 /// Retry interval for a node that does not respond.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+fn provides(container: &Container, service: &str) -> bool {
+    let provided = container.spec.service.as_ref();
+    provided.is_some_and(|own| own.name.as_str().eq_ignore_ascii_case(service))
+}
+
+/// Returns the full name of the service of a project with this name, unless containers have that name in their label `arpanet.service`.
+pub(super) async fn find_in_project(client: &NodeClient, name: &str) -> Result<Option<String>> {
+    let containers = client.cluster_containers().await?.containers;
+    if containers
+        .iter()
+        .any(|one| provides(&one.listed.container, name))
+    {
+        return Ok(None);
+    }
+    let services = client.applications().await?.services;
+    let found = applications::find(&services, name)?.map(|service| service.name.clone());
+    Ok(found.filter(|name| name.contains('/')))
+}
+
 /// Prints the output of the service's containers on one node, or on all nodes.
 pub(super) async fn run(
     client: NodeClient,
@@ -35,11 +56,8 @@ pub(super) async fn run(
     query: LogQuery,
 ) -> Result<()> {
     let is_selected = |node: NodeAddr| only_on.is_none_or(|only| only == node);
-    let is_instance = |node: NodeAddr, container: &Container| {
-        let provided = container.spec.service.as_ref();
-        is_selected(node)
-            && provided.is_some_and(|it| it.name.as_str().eq_ignore_ascii_case(service))
-    };
+    let is_instance =
+        |node: NodeAddr, container: &Container| is_selected(node) && provides(container, service);
     if let Some(node) = only_on {
         // Fails for a node that is unknown or unreachable.
         client.on(node).containers().await?;
@@ -62,7 +80,6 @@ pub(super) async fn run(
     {
         name.clone_from(&found.name);
         subject = "reachable container";
-        super::past::print_earlier_crashes(&client, found, only_on, &query).await?;
         containers = inspect(&client, found, only_on).await;
         let own = found.containers.iter().filter_map(applications::node_of);
         let own = BTreeSet::from_iter(own);
@@ -235,7 +252,7 @@ impl LogReader {
                 // `since` has whole seconds. Rounding it would repeat or omit lines.
                 let seconds = last_output.elapsed().as_secs() + 1;
                 sleep_until(last_output + Duration::from_secs(seconds)).await;
-                (query.tail, query.since) = (None, Some(seconds));
+                (query.tail, query.since, query.since_time) = (None, Some(seconds), None);
             } else {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }

@@ -168,7 +168,7 @@ pub enum ChangeKind {
     Unknown = 5,
 }
 
-/// The progress of an `apply`. A comparison ignores the time.
+/// The progress of an `apply`. A comparison ignores the time and the version.
 #[derive(Debug, Clone, Eq, Display, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[display("{subject} on {node}: {stage}")]
@@ -259,7 +259,7 @@ pub struct LogLine {
     pub node: NodeAddr,
     /// The stream.
     pub stream: OutputStream,
-    /// The text, without the line break. Invalid UTF-8 is replaced, and engines split a line after 16 KiB.
+    /// The text, without the line break. Invalid UTF-8 is replaced, and a line is split after 64 KiB.
     pub text: String,
     /// When its engine has received it, by the clock of that host, in JSON as in RFC 3339.
     #[serde(
@@ -269,6 +269,12 @@ pub struct LogLine {
     )]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub time: Option<SystemTime>,
+    /// The number of the container's revision. It is absent if no deploy of that version has succeeded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
+    /// Whether the container was rolled back, because its deploy has failed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed: bool,
 }
 
 impl LogLine {
@@ -281,6 +287,8 @@ impl LogLine {
             stream,
             text,
             time: None,
+            revision: None,
+            has_failed: false,
         }
     }
 }

@@ -1,16 +1,14 @@
 //! Reads what the cluster keeps of the revisions of a service, and of the releases of a project.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use arpanet_core::deployment::{LogLine, PastVersion, ServiceSpec};
+use arpanet_core::deployment::ServiceSpec;
 use arpanet_core::{Error, Result};
 use tokio::time::{Instant, sleep};
 
 use super::{exists, missing, not_found};
 use crate::model::{DesiredState, Project, ServiceId};
 use crate::services::Services;
-use crate::services::revisions::logs::{FAILED, PastLog, ReadPastLogs};
 use crate::services::revisions::{custody, recorder, releases};
 use crate::transport::RETRY_INTERVAL;
 
@@ -111,49 +109,6 @@ pub(super) async fn spec(
     } else {
         spec.without_secrets()
     })
-}
-
-pub(super) async fn past_logs(
-    services: &Services,
-    service: &ServiceId,
-    version: PastVersion,
-) -> Result<Vec<LogLine>> {
-    let (revision, hint) = match version {
-        PastVersion::Failed => (
-            FAILED.to_owned(),
-            "only a version that has failed during its deploy has one; after a rollback by command, request the previous log instead",
-        ),
-        _ => {
-            let desired = read(services, service).await?;
-            let previous = desired.history().get(1);
-            (
-                previous.ok_or_else(|| no_previous(service))?.id.clone(),
-                "the logging driver of its containers must be one that Docker can read",
-            )
-        }
-    };
-    let request = ReadPastLogs::with(service.to_string(), revision);
-    let answers = services.site.nodes().ask_each(request).await?;
-    let mut logs = Vec::from_iter(answers.found.into_iter().flat_map(|(_, logs)| logs));
-    // The nodes delete the logs of a removed service only later, and another customer can have got its name meanwhile.
-    let removed_at = services.inventories.desired(service).removed_at();
-    logs.retain(|log| version != PastVersion::Failed || log.placed_at >= removed_at);
-    logs.sort_by_key(|log| log.placed_at);
-    let Some(latest) = logs.last().map(|log| log.revision.clone()) else {
-        let subject = format!("the {version} version of {service}");
-        return Err(match answers.unreachable.first() {
-            Some(node) => node
-                .unreachable(&format!("the log of {subject} can be"))
-                .into(),
-            None if !exists(services, service) => missing(service),
-            None => not_found(format!("no node has a log of {subject}"), hint),
-        });
-    };
-    logs.retain(|log| log.revision == latest);
-    // A replica that has been on several nodes has several logs, and the last one stays.
-    let by_replica = |log: PastLog| ((log.replica.len(), log.replica), log.lines);
-    let logs = BTreeMap::from_iter(logs.into_iter().map(by_replica));
-    Ok(logs.into_values().flatten().collect())
 }
 
 pub(super) fn no_previous(service: &ServiceId) -> Error {

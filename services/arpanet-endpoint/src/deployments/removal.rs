@@ -15,6 +15,7 @@ use crate::inventory::Deferred;
 use crate::model::{
     AnyContainer, ContainerSummary, DataKind, Intent, ReleaseKind, Removal, ServiceId, Transfer,
 };
+use crate::services::logs::removal_mark;
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::ending::End;
 use crate::services::replacement::{listing, members};
@@ -72,6 +73,8 @@ pub(super) async fn remove_project(
         report.pending.extend(own.pending);
         report.pending_volumes.extend(own.pending_volumes);
     }
+    let mark = removal_mark(&project, "");
+    inventories.store_intent(&mark, Intent::Remove).await?;
     let remaining = state::volumes(inventories).into_iter();
     let remaining = remaining.filter(|volume| volume.project.as_ref() == Some(&project));
     names.extend(remaining.map(|volume| volume.name));
@@ -227,7 +230,14 @@ async fn remove_service(
         .extend(given_up.into_iter().map(|lost| lost.id));
     // A first deploy that has failed leaves only a state without replicas, and its log.
     let has_state = inventories.all_desired().contains_key(&service.to_string());
-    let intent = (has_state || !members.is_empty()).then_some((&service, Intent::Remove));
+    // Without one, the service can still have the logs of commands.
+    let subject = match &service {
+        ServiceId::InProject { project, name } if !has_state && members.is_empty() => {
+            removal_mark(project, name)
+        }
+        _ => service.clone(),
+    };
+    let intent = Some((&subject, Intent::Remove));
     // This comes first, so that no node repairs what the further steps remove.
     inventories.store_command(intent, deferred).await?;
     for (engine, list) in &answers.found {

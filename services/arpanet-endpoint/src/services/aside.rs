@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::builder::stored_request;
+use super::logs::keeping;
 use super::successor::Changes;
 use super::{Services, revisions, spares, successor};
 use crate::docker::labels::{self, ASIDE_SUFFIX};
@@ -24,7 +25,7 @@ use crate::inventory::Owner;
 use crate::keepers;
 use crate::model::{AnyContainer, ServiceId, means, temporary_name};
 use crate::model::{Generation, Place, split_temporary_of};
-use crate::transport::{Engine, RemovalOptions, Selection, outlast_prunes, peer_requests};
+use crate::transport::{RemovalOptions, Selection, outlast_prunes, peer_requests};
 
 /// The time after which a container is removed, unless its entry node has done that. A migration can delay a command for long.
 pub(crate) const MAX_AGE: Duration = Duration::from_secs(60 * 60);
@@ -77,6 +78,10 @@ impl Registry {
         let all = self.0.lock();
         let names = all.values().map(|entry| entry.container.name());
         Vec::from_iter(names.map(|name| name.trim_end_matches(ASIDE_SUFFIX).to_owned()))
+    }
+
+    pub(super) fn containers(&self) -> Vec<Container> {
+        Vec::from_iter(self.0.lock().values().map(|entry| entry.container.clone()))
     }
 
     /// Whether one of them has this id or key.
@@ -132,7 +137,7 @@ pub(crate) async fn set_aside(services: Arc<Services>, request: SetAside) -> Res
     if container.name() == name {
         return Ok(());
     }
-    revisions::before_setting_aside(&services, container.id()).await;
+    revisions::before_setting_aside(&services, container.id());
     let is_earlier =
         |own: &Container| own.name().trim_end_matches(ASIDE_SUFFIX) == request.replica.0;
     if let Some(earlier) = services.aside.find(is_earlier) {
@@ -153,7 +158,7 @@ pub(crate) async fn set_aside(services: Arc<Services>, request: SetAside) -> Res
         container = restored;
     }
     let id = container.id();
-    let hidden = hide(&site.local, &container, &name).await;
+    let hidden = hide(&services, &container, &name).await;
     if let Err(error) = site.local.unless_removed(id, hidden).await {
         unregister(&services, &container).await;
         return Err(error);
@@ -163,17 +168,16 @@ pub(crate) async fn set_aside(services: Arc<Services>, request: SetAside) -> Res
 }
 
 /// Gives a container the `name` of one that is set aside.
-async fn hide(engine: &Engine, container: &Container, name: &ContainerName) -> Result<()> {
-    let id = container.id();
+async fn hide(services: &Services, container: &Container, name: &ContainerName) -> Result<()> {
+    let (engine, id) = (&services.site.local, container.id());
     // After a power cut, it must not write to the volumes of its successor.
     if container.settings().outlasts_stop() {
         engine.set_restart_policy(id, None).await?;
     }
     // If a rename meets a prune, Docker can keep the name of the replica reserved.
     if !engine.lacks(id).await && engine.rename(id, name).await.is_err() {
-        engine
-            .remove_in_engine(name, RemovalOptions::FORCED)
-            .await?;
+        let removal = engine.remove_in_engine(name, RemovalOptions::FORCED);
+        keeping::during_removal(services, name, None, removal).await?;
         engine.rename(id, name).await?;
     }
     Ok(())
@@ -227,7 +231,8 @@ pub(crate) async fn discard(services: &Services, id: &str) -> Result<bool> {
 
 async fn remove(services: &Services, container: &Container) -> Result<()> {
     let (engine, id) = (&services.site.local, container.id());
-    let removed = engine.remove_in_engine(id, RemovalOptions::FORCED).await;
+    let removal = engine.remove_in_engine(id, RemovalOptions::FORCED);
+    let removed = keeping::during_removal(services, id, Some(container), removal).await;
     engine.unless_removed(id, removed).await?;
     services.inventories.note_removal(id);
     unregister(services, container).await;
@@ -284,7 +289,8 @@ async fn replace(
     let (replica, _) = Place::of(name, earlier.labels(), false);
     let temporary = temporary_name(id, ContainerName::new(replica));
     let new = successor::recreate(site, earlier, &temporary, changes).await?;
-    if let Err(error) = engine.remove_in_engine(id, RemovalOptions::PLAIN).await {
+    let removal = engine.remove_in_engine(id, RemovalOptions::PLAIN);
+    if let Err(error) = keeping::during_removal(services, id, None, removal).await {
         // A client has started it meanwhile.
         let _ = engine.remove_in_engine(&new, RemovalOptions::PLAIN).await;
         return Err(error);

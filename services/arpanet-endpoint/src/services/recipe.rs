@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::builder::{StoredRequest, stored_request};
 use super::hooks::{self, Hook};
-use super::revisions::logs::{self, PastLog};
+use super::logs::excerpts::{self, PastLog};
 use super::{Services, addresses};
 use crate::decisions::fit::{Demands, lacks_restriction};
 use crate::decisions::moves::MoveCandidate;
@@ -73,12 +73,12 @@ pub(super) struct Crash {
 
 impl Crash {
     /// Returns `None` unless this container of this node has crashed.
-    pub(super) async fn of(site: &Site, id: &ContainerId) -> Option<Box<Self>> {
-        let known = site.inventory().containers.get(id).cloned()?;
+    pub(super) async fn of(services: &Services, id: &ContainerId) -> Option<Box<Self>> {
+        let known = services.site.inventory().containers.get(id).cloned()?;
         Some(Box::new(Self {
             condition: known.crash()?,
             service: known.unit().to_string(),
-            log: logs::of_crash(site, &known).await,
+            log: excerpts::of_crash(services, &known).await,
         }))
     }
 }
@@ -130,7 +130,7 @@ impl Arrival {
         let (site, neighbours) = (&services.site, neighbours(services).await?);
         let pack = async |inspected: Container| match data_obstacle(&inspected) {
             Some(obstacle) => Err(Error::conflict(obstacle)),
-            None => Self::checked(site, inspected, &neighbours).await,
+            None => Self::checked(services, inspected, &neighbours).await,
         };
         let facts = describe(site, inspected.clone(), None);
         if let Some(owner) = facts.owner(&neighbours) {
@@ -166,7 +166,7 @@ impl Arrival {
             let message = format!("it shares a namespace with {}", left.name());
             return Err(Error::conflict(message));
         }
-        Self::checked(site, inspected, &neighbours).await
+        Self::checked(services, inspected, &neighbours).await
     }
 
     /// Packs a container for those that are derived from it. They lack the labels by which Compose would find them.
@@ -185,13 +185,18 @@ impl Arrival {
         Self::new(site, facts, request, (files, ports)).await
     }
 
-    async fn checked(site: &Site, inspected: Container, neighbours: &[Neighbour]) -> Result<Self> {
+    async fn checked(
+        services: &Services,
+        inspected: Container,
+        neighbours: &[Neighbour],
+    ) -> Result<Self> {
+        let site = &services.site;
         let request = stored_request(site, &inspected).await;
         let facts = describe(site, inspected, request.as_ref());
         let checked = check(site, &facts, neighbours).await;
         let mut arrival =
             Self::new(site, facts, request, checked.map_err(Error::conflict)?).await?;
-        arrival.recipe.crash = Crash::of(site, &arrival.recipe.id).await;
+        arrival.recipe.crash = Crash::of(services, &arrival.recipe.id).await;
         Ok(arrival)
     }
 

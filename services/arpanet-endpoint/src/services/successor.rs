@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::builder::{Blueprint, Purpose};
+use super::logs::excerpts;
 use super::recipe::{Arrival, Recipe};
-use super::revisions::logs;
 use super::{Services, homes, hooks};
 use crate::docker::mounts::is_agent_socket;
 use crate::docker::{
@@ -91,8 +91,8 @@ impl Successor<'_> {
         let serves_own_host = Workload::of(recipe.settings.labels()).serves_own_host();
         stamp.sidecars = sidecars;
         if let Some(crash) = recipe.crash.take() {
-            if let Some(log) = &crash.log {
-                logs::store_crash(site, &crash.service, log).await?;
+            if let Some(log) = crash.log {
+                excerpts::store_crash(services, &crash.service, log).await;
             }
             stamp.crash = Some(crash.condition);
         }

@@ -7,8 +7,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::reconciler::{Duty, Wake};
-use super::revisions::logs;
-use super::{Services, aside};
+use super::{Services, aside, logs, requests};
 use crate::docker::{ContainerId, ContainerKey};
 use crate::model::AnyContainer;
 use crate::transport::store::{self, Stored};
@@ -39,7 +38,8 @@ impl Duty for Sweep {
         let revisions = states.values().flat_map(|state| state.kept_revisions());
         let templates = BTreeSet::from_iter(revisions.map(|revision| &*revision.template));
         store::sweep(site, Stored::Template, |digest| templates.contains(digest)).await;
-        logs::sweep(site, &states).await;
+        requests::sweep(services, states.clone()).await;
+        logs::sweep(services, states).await;
         if inventory.info.is_some() {
             aside::remove_obsolete(services).await;
             let keys = BTreeSet::from_iter(inventory.containers.values().map(AnyContainer::key));

@@ -11,9 +11,13 @@ use serde_json::Value;
 
 use super::{Body, Engine, Request, history};
 use crate::docker::Json;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 const HEADER_BYTES: usize = 8;
+/// Engines split a line after 16 KiB. Its pieces are joined up to this size.
+const MAX_LINE_BYTES: usize = 64 << 10;
+/// The stream in which an engine reports that it cannot read a log any further.
+const ENGINE_ERRORS: u8 = 3;
 
 /// A line of output, without its line break.
 #[derive(Debug)]
@@ -33,15 +37,16 @@ impl LogEntry {
 }
 
 #[derive(Debug)]
-pub(crate) struct LogReader<'a> {
-    engine: &'a Engine,
+pub(crate) struct LogReader {
+    engine: Engine,
     body: Body,
-    buffer: BytesMut,
+    parser: Parser,
+    has_ended: bool,
 }
 
 impl Engine {
     /// With `follow`, the output ends with the container's current run.
-    pub(crate) async fn logs(&self, id: &str, options: &LogOptions) -> Result<LogReader<'_>> {
+    pub(crate) async fn logs(&self, id: &str, options: &LogOptions) -> Result<LogReader> {
         let mut request = Request::get(format!("/containers/{id}/logs"));
         for name in ["stdout", "stderr", "timestamps"] {
             request.query.set(name, true);
@@ -56,79 +61,143 @@ impl Engine {
             request.query.set("since", history::timestamp(since));
         }
         Ok(LogReader {
-            engine: self,
+            engine: self.clone(),
             body: self.call(request).await?.into_body(),
-            buffer: BytesMut::new(),
+            parser: Parser::default(),
+            has_ended: false,
         })
     }
 }
 
-impl LogReader<'_> {
-    /// Returns `None` at the end.
+impl LogReader {
+    /// Returns `None` at the end. Cancellation loses nothing.
     pub(crate) async fn next(&mut self) -> Result<Option<LogEntry>> {
         loop {
-            if let Some(entry) = take_entry(&mut self.buffer) {
-                return Ok(Some(entry));
+            let entry = self.parser.take_entry(self.has_ended)?;
+            if entry.is_some() || self.has_ended {
+                return Ok(entry);
             }
-            let Some(frame) = self.body.frame().await else {
-                // The last line of a terminal can lack its line break.
-                let rest = self.buffer.split();
-                return Ok((!rest.is_empty()).then(|| parse(OutputStream::Stdout, &rest)));
-            };
-            let frame = frame.map_err(|error| self.engine.unreachable(&error))?;
-            (self.buffer).extend_from_slice(&frame.into_data().unwrap_or_default());
+            match self.body.frame().await {
+                Some(Ok(frame)) => {
+                    (self.parser.buffer).extend_from_slice(&frame.into_data().unwrap_or_default())
+                }
+                Some(Err(error)) => return Err(self.engine.unreachable(&error)),
+                None => self.has_ended = true,
+            }
         }
     }
 }
 
-/// Without a terminal, each line has a header with its stream and its length. With one, a line begins with the digits of its time.
-fn take_entry(buffer: &mut BytesMut) -> Option<LogEntry> {
-    let kind = *buffer.first()?;
-    let length = match kind {
-        0..=2 => {
-            let length = buffer.get(4..HEADER_BYTES)?.get_u32() as usize;
-            buffer.get(..HEADER_BYTES + length)?;
-            buffer.advance(HEADER_BYTES);
-            length
-        }
-        _ => buffer.iter().position(|byte| *byte == b'\n')? + 1,
-    };
-    let stream = match kind {
-        2 => OutputStream::Stderr,
-        _ => OutputStream::Stdout,
-    };
-    Some(parse(stream, &buffer.split_to(length)))
+/// Without a terminal, each piece of a line has a header with its stream and its length. With one, a line begins with the digits of its time.
+#[derive(Debug, Default)]
+struct Parser {
+    buffer: BytesMut,
+    has_terminal: Option<bool>,
+    /// The time and the text of the line whose next piece is due, for stdout and stderr.
+    begun: [Option<(Option<SystemTime>, Vec<u8>)>; 2],
 }
 
-fn parse(stream: OutputStream, line: &[u8]) -> LogEntry {
-    let line = String::from_utf8_lossy(line);
-    let (time, text) = line.split_once(' ').unwrap_or(("", &line));
-    LogEntry {
-        stream,
-        time: Value::from(time).time().map(SystemTime::from),
-        text: text.trim_end_matches(['\r', '\n']).to_owned(),
+impl Parser {
+    /// At the end, it also returns the lines that lack their line break.
+    fn take_entry(&mut self, has_ended: bool) -> Result<Option<LogEntry>> {
+        while let Some((kind, piece)) = self.take_piece(has_ended) {
+            if kind == ENGINE_ERRORS {
+                return Err(Error::internal(String::from_utf8_lossy(&piece).trim_end()));
+            }
+            let (index, (time, text)) = (usize::from(kind == 2), split_time(&piece));
+            let (_, line) = self.begun[index].get_or_insert((time, Vec::new()));
+            line.extend_from_slice(text);
+            if text.ends_with(b"\n") || line.len() >= MAX_LINE_BYTES {
+                return Ok(self.take_line(index));
+            }
+        }
+        Ok(has_ended
+            .then(|| self.take_line(0).or_else(|| self.take_line(1)))
+            .flatten())
     }
+
+    /// Returns the number of a stream, and the next piece of it.
+    fn take_piece(&mut self, has_ended: bool) -> Option<(u8, BytesMut)> {
+        let (kind, buffer) = (*self.buffer.first()?, &mut self.buffer);
+        if *self.has_terminal.get_or_insert(kind > ENGINE_ERRORS) {
+            let start = &buffer[..buffer.len().min(MAX_LINE_BYTES)];
+            let is_whole = has_ended || start.len() == MAX_LINE_BYTES;
+            let length = memchr::memchr(b'\n', start).map(|end| end + 1);
+            let length = length.or(is_whole.then_some(start.len()))?;
+            return Some((1, buffer.split_to(length)));
+        }
+        let length = buffer.get(4..HEADER_BYTES)?.get_u32() as usize;
+        buffer.get(..HEADER_BYTES + length)?;
+        buffer.advance(HEADER_BYTES);
+        Some((kind, buffer.split_to(length)))
+    }
+
+    fn take_line(&mut self, index: usize) -> Option<LogEntry> {
+        let (time, text) = self.begun[index].take()?;
+        Some(LogEntry {
+            stream: [OutputStream::Stdout, OutputStream::Stderr][index],
+            time,
+            text: String::from_utf8_lossy(&text)
+                .trim_end_matches(['\r', '\n'])
+                .to_owned(),
+        })
+    }
+}
+
+fn split_time(piece: &[u8]) -> (Option<SystemTime>, &[u8]) {
+    let split = || {
+        let end = memchr::memchr(b' ', piece)?;
+        let time = Value::from(str::from_utf8(&piece[..end]).ok()?).time()?;
+        Some((Some(time.into()), &piece[end + 1..]))
+    };
+    split().unwrap_or((None, piece))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const TIME: &str = "2026-01-02T03:04:05.000000006Z";
+
+    fn frame(kind: u8, text: &[u8]) -> Vec<u8> {
+        let piece = [TIME.as_bytes(), b" ", text].concat();
+        [&[kind, 0, 0, 0, 0, 0, 0, piece.len() as u8], &piece[..]].concat()
+    }
+
+    fn parse(bytes: &[u8], has_ended: bool) -> Result<Vec<(OutputStream, String)>> {
+        let mut parser = Parser::default();
+        parser.buffer.extend_from_slice(bytes);
+        let entries = std::iter::from_fn(|| parser.take_entry(has_ended).transpose());
+        entries
+            .map(|entry| entry.map(|entry| (entry.stream, entry.text)))
+            .collect()
+    }
+
     #[test]
     fn takes_only_whole_lines_with_and_without_a_terminal() {
-        let line = b"2026-01-02T03:04:05.000000006Z a b\r\n";
-        let framed = [&[2, 0, 0, 0, 0, 0, 0, line.len() as u8], &line[..]].concat();
         for (bytes, stream) in [
-            (&framed[..], OutputStream::Stderr),
-            (line, OutputStream::Stdout),
+            (frame(2, b"a b\r\n"), OutputStream::Stderr),
+            (format!("{TIME} a b\r\n").into_bytes(), OutputStream::Stdout),
         ] {
             for length in 0..bytes.len() {
-                assert!(take_entry(&mut bytes[..length].into()).is_none());
+                assert_eq!(parse(&bytes[..length], false).unwrap(), []);
             }
-            let mut buffer = BytesMut::from(bytes);
-            let entry = take_entry(&mut buffer).unwrap();
-            assert_eq!((entry.stream, &*entry.text), (stream, "a b"));
-            assert!(entry.time.is_some() && buffer.is_empty());
+            assert_eq!(parse(&bytes, false).unwrap(), [(stream, "a b".to_owned())]);
         }
+    }
+
+    #[test]
+    fn joins_the_pieces_of_each_stream_and_fails_with_the_engine() {
+        let bytes = [frame(1, b"a\xc3"), frame(2, b"end"), frame(1, b"\xa4\n")].concat();
+        let texts = parse(&bytes, true)
+            .unwrap()
+            .into_iter()
+            .map(|(_, text)| text);
+        assert_eq!(Vec::from_iter(texts), ["aä", "end"]);
+        parse(&[bytes, frame(3, b"damaged\n")].concat(), true).unwrap_err();
+        assert_eq!(
+            parse(&[b'x'; 2 * MAX_LINE_BYTES + 1], false).unwrap().len(),
+            2
+        );
     }
 }

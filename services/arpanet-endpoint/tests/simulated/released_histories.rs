@@ -184,7 +184,12 @@ impl SimulatedCluster {
                 Vec::from_iter(file.iter().flat_map(|own| own.to_str())),
             );
             let (name, call) = (parts[..2].join("/"), parts[parts.len() - 1]);
-            let logs = async |version| api.past_logs(&name, version).await.unwrap();
+            let logs = async |version| {
+                let mut lines = api.past_logs(&name, version).await.unwrap();
+                // The release did not report that.
+                lines.iter_mut().for_each(|line| line.revision = None);
+                lines
+            };
             match call {
                 "history.json" => assert_eq!(
                     api.history(&name).await.unwrap(),

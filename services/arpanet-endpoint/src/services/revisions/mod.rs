@@ -1,13 +1,12 @@
 //! Keeps what a rollback or a repair needs of each revision in a [desired state](crate::model::DesiredState).
 //!
 //! The [`recorder`] reads the revisions of Compose from their containers. A few nodes keep the [`Template`] and the [`images`] of each
-//! revision; [`custody`] selects them. The node of each removed container keeps the end of its [log](logs).
+//! revision; [`custody`] selects them.
 //! Each successful command adds its revisions to the [`releases`] of its project, and each other one is among its [`failures`].
 
 pub(crate) mod custody;
 pub(crate) mod failures;
 pub(crate) mod images;
-pub(crate) mod logs;
 pub(crate) mod recorder;
 pub(crate) mod releases;
 mod template;
@@ -19,16 +18,16 @@ use super::Services;
 use crate::docker::{ContainerId, labels};
 use crate::model::{AnyContainer, ContainerSummary, Place};
 
-/// Saves the log and the image of a container of this node, if another revision replaces it. A failure must not prevent its removal.
+/// Saves the image of a container of this node, if another revision replaces it. A failure must not prevent its removal.
 pub(crate) async fn before_removal(services: &Arc<Services>, reference: &str) {
-    if let Some(known) = find_replaced(services, reference).await {
+    if let Some(known) = find_replaced(services, reference) {
         images::keep_replaced(services, &known).await;
     }
 }
 
 /// Same as [`before_removal`], for a container that stays for some time. Its service is down, so this does not wait for a keeper.
-pub(super) async fn before_setting_aside(services: &Arc<Services>, id: &ContainerId) {
-    if let Some(known) = find_replaced(services, id).await {
+pub(super) fn before_setting_aside(services: &Arc<Services>, id: &ContainerId) {
+    if let Some(known) = find_replaced(services, id) {
         let shared = Arc::clone(services);
         services
             .site
@@ -36,15 +35,26 @@ pub(super) async fn before_setting_aside(services: &Arc<Services>, id: &Containe
     }
 }
 
-/// Returns a container after saving its log, unless it is removed without a successor of another revision.
-async fn find_replaced(services: &Services, reference: &str) -> Option<ContainerSummary> {
+/// Returns a container, unless it has not failed, and is removed without a successor of another revision.
+fn find_replaced(services: &Services, reference: &str) -> Option<ContainerSummary> {
     let inventory = services.site.inventory();
     let known = inventory.containers.values().find(|known| {
         known.name == reference
             || (labels::is_container_id(reference) && known.has_had_id(reference))
     })?;
-    // A predecessor that was restored after a prune has no log.
+    let nodes = services.site.nodes();
+    let replicas = services
+        .inventories
+        .replicas_of(&nodes, &known.managed_service()?);
+    let has_failed = match known.place() {
+        Place::Failed => !known.generation().is_some_and(|own| own.order.is_move()),
+        _ => known.predecessor().is_some(),
+    };
+    let has_successor = replicas
+        .iter()
+        .any(|other| other.revision() != known.revision());
+    // A predecessor that was restored after a prune has not started.
     let is_replaced =
-        logs::save(services, known, &known.managed_service()?).await || known.place() == Place::Old;
+        known.place() == Place::Old || (!known.is_unstarted() && (has_failed || has_successor));
     is_replaced.then(|| known.clone())
 }

@@ -219,11 +219,9 @@ fn all_commands_show_the_services_of_compose() {
         &["shop/db", "1/1", "shop-web-2"],
     );
     for name in ["shop/web", "web"] {
-        let logs = lab.arpanet2("node3", &format!("logs --service {name}"));
-        assert_eq!(
-            logs,
-            "node2/shop-web-1 | listening\nnode2/shop-web-2 | listening"
-        );
+        let logs = || lines(&lab.arpanet2("node3", &format!("logs --service {name}")));
+        let expected = "node2/shop-web-1 v1 | listening\nnode2/shop-web-2 v1 | listening";
+        wait_for_eq(lines(expected), logs);
     }
     assert_contains(
         &lab.try_arpanet2("node1", "drain node2").err,

@@ -54,9 +54,14 @@ fn another_node_returns_to_a_pruned_image_while_its_builder_is_down() {
     let logs = |options: &str| {
         let output = lab.try_arpanet2("node2", &format!("logs --service {options} --tail 1"));
         let lines = output.out.lines().chain(output.err.lines());
-        Vec::from_iter(lines.map(|line| line.split_once('/').map_or(line, |it| it.1).to_owned()))
+        let mut lines = Vec::from_iter(
+            lines.map(|line| line.split_once('/').map_or(line, |it| it.1).to_owned()),
+        );
+        lines.sort();
+        lines
     };
-    let of_both = |version| [1, 2].map(|number| format!("shop-web-{number} | version {version}"));
+    let of_both =
+        |version| [1, 2].map(|number| format!("shop-web-{number} v1 | version {version}"));
     wait_for_eq(of_both("one"), || logs("shop/web --previous"));
     lab.expect_error(
         "node2",

@@ -256,7 +256,7 @@ impl Departure {
         let passes = Passes::catch_up(site, target, &transfer, &self.usages, client).await?;
         let ids = Vec::from_iter(self.recipes().iter().map(|recipe| recipe.id.clone()));
         members::check_again(&services.inventories, &ids, target.node).await?;
-        self.store_run_states(&services.inventories).await?;
+        self.store_run_states(services).await?;
         tracing::info!(volumes = ?transfer.volumes, node = %target.name, "stops containers, and moves their volumes");
         for Recipe { id, .. } in self.recipes().into_iter().rev() {
             engine.unless_removed(id, engine.stop(id).await).await?;
@@ -278,8 +278,8 @@ impl Departure {
     }
 
     /// Stores which containers run just before their stop. A job that has ended during the passes must not run again, on either node.
-    async fn store_run_states(&mut self, inventories: &Inventories) -> Result<()> {
-        let site = &inventories.site;
+    async fn store_run_states(&mut self, services: &Services) -> Result<()> {
+        let (site, inventories) = (&services.site, &services.inventories);
         for (Arrival { recipe, .. }, should_run) in &mut self.shipment.containers {
             let inspected = site.local.inspect(&recipe.id).await;
             let Some(inspected) = inspected.unless(Fault::NotFound)? else {
@@ -289,7 +289,7 @@ impl Departure {
             if !*should_run {
                 inventories.refresh_containers(&[&recipe.id]).await?;
             }
-            recipe.crash = Crash::of(site, &recipe.id).await;
+            recipe.crash = Crash::of(services, &recipe.id).await;
         }
         self.save(site).await
     }

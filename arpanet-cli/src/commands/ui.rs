@@ -41,7 +41,7 @@ pub(crate) async fn run(context: &CommandContext, args: &UiArgs) -> Result<()> {
     let server = bind(args.listen).await?;
     if !args.listen.ip().to_canonical().is_loopback() {
         print_message(format!(
-            "warning: other hosts can connect to {}, and the token and the logs are not encrypted on the way",
+            "warning: other hosts can connect to {}, and the token is not encrypted on the way; logs and requests appear only through ssh",
             args.listen.ip()
         ));
     }

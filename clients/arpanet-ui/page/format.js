@@ -1,5 +1,10 @@
 // Numbers, times and names as text.
 
+/** @type {Intl.DateTimeFormatOptions} */
+const CLOCK = { hour: "numeric", minute: "numeric", second: "numeric", timeZoneName: "short" };
+const TIME = new Intl.DateTimeFormat(undefined, CLOCK);
+const DATE_AND_TIME = new Intl.DateTimeFormat(undefined, { ...CLOCK, year: "numeric", month: "short", day: "numeric" });
+
 /**
  * @param {number} number
  * @param {string} noun
@@ -33,13 +38,20 @@ export function duration(seconds) {
   return seconds < 172800 ? `${Math.floor(seconds / 3600)} h` : `${Math.floor(seconds / 86400)} days`;
 }
 
+/** @type {(milliseconds: number) => string} */
+export const latency = (milliseconds) =>
+  milliseconds < 1000 ? `${milliseconds.toFixed(milliseconds < 10 ? 1 : 0)} ms` : `${(milliseconds / 1000).toFixed(1)} s`;
+
+/** @type {(seconds: number) => string} Describes a time in seconds since 1970 by its age. */
+export const ago = (seconds) => `${duration(Math.max(0, Date.now() / 1000 - seconds))} ago`;
+
 /**
  * @param {number} milliseconds Since 1970.
- * @returns {string} The time in the browser's zone, with the date unless it is today.
+ * @returns {string} The time in the browser's zone, with the name of that zone, and with the date unless it is today.
  */
 export function time(milliseconds) {
   const date = new Date(milliseconds);
-  return date.toDateString() === new Date().toDateString() ? date.toLocaleTimeString() : date.toLocaleString();
+  return (date.toDateString() === new Date().toDateString() ? TIME : DATE_AND_TIME).format(date);
 }
 
 /**

@@ -97,10 +97,15 @@ export class Log {
 }
 
 /**
- * @param {Line} line
+ * @param {{ text: string }} line
  * @returns {string}
  */
 export function printable(line) {
   // A progress bar returns to the start of its line.
-  return (line.text.replace(/\r+$/, "").split("\r").at(-1) ?? "").replace(CONTROLS, "");
+  return (
+    line.text
+      .replace(/[\r\n]+$/, "")
+      .split("\r")
+      .at(-1) ?? ""
+  ).replace(CONTROLS, "");
 }

@@ -6,30 +6,36 @@ import { h, render } from "./dom.js";
 import { count } from "./format.js";
 import { Log } from "./logs.js";
 import { buildModel } from "./model.js";
+import { Poll } from "./poll.js";
 import { linkProblems } from "./problems.js";
-import { Releases } from "./releases.js";
-import { parameter, segments, withQuery } from "./routes.js";
+import { parameter, path, segments, withQuery } from "./routes.js";
 import { search } from "./search.js";
 import { containerView } from "./views/container.js";
 import { frame } from "./views/frame.js";
-import { projectView } from "./views/history.js";
 import { LISTS, LIST_NAMES, listView, searchView } from "./views/lists.js";
+import { logView } from "./views/log.js";
 import { networkView } from "./views/network.js";
 import { nodeView } from "./views/node.js";
 import { overview } from "./views/overview.js";
+import { projectView } from "./views/project.js";
 import { serviceView } from "./views/service.js";
 import { traceRequest, whyView } from "./views/why.js";
 import { empty } from "./widgets.js";
 
 /** @import { Children } from "./dom.js" */
+/** @import { ServiceLog } from "./messages.d.ts" */
 /** @import { Container, Model } from "./model.js" */
 /** @import { Problem } from "./problems.js" */
 /** @import { Matches } from "./search.js" */
+/** @import { Project } from "./projects.js" */
+/** @import { ProjectData } from "./views/project.js" */
 /** @import { Trace } from "./views/why.js" */
 
 /** After drawing, the page pauses for a multiple of that time, so that input is handled even in a large cluster. */
 const PAUSE_FACTOR = 8;
 const [MIN_PAUSE_MS, MAX_PAUSE_MS] = [50, 500];
+/** The pauses between the requests of a project's view. Those for its traffic reach all nodes. */
+const [RELEASE_PAUSE_MS, TRAFFIC_PAUSE_MS] = [2000, 5000];
 
 const root = /** @type {HTMLElement} */ (document.getElementById("page"));
 const connection = new Connection(scheduleDraw);
@@ -37,7 +43,7 @@ let [nextDrawAt, isDrawScheduled] = [0, false];
 
 /**
  * The request that belongs to the current view.
- * @type {{ key: string, stop: AbortController, log?: Log, trace?: Trace, releases?: Releases } | undefined}
+ * @type {{ key: string, stop: AbortController, log?: Log, trace?: Trace, project?: ProjectData, serviceLog?: Poll<ServiceLog> } | undefined}
  */
 let task;
 
@@ -79,10 +85,12 @@ function draw() {
  */
 function selectView(model, problems, matches) {
   const [kind, ...rest] = segments();
-  const name = rest.at(-1) ?? "";
+  const name = kind === "containers" ? (rest.at(-1) ?? "") : rest.filter(Boolean).join("/");
   const container = kind === "containers" ? model.nodeAt.get(rest[0])?.containers.find((it) => it.name === name) : undefined;
   if (container) return [name, containerView(container, problems, followLog(container))];
-  if (kind === "projects" && name) return [name, projectView(name, followReleases(name), model, problems)];
+  const project = kind === "projects" && model.projects.find((it) => it.name === name);
+  if (project) return [name, projectView(project, followProject(project), model, problems)];
+  if (kind === "logs" && name) return [`Log of ${name}`, logView(name, readServiceLog(name))];
   if (kind === "why") return ["Why", whyView(model, startTrace(model))];
   stopTask();
   if (kind === "") return ["Overview", overview(model, problems, connection.isLive)];
@@ -94,6 +102,9 @@ function selectView(model, problems, matches) {
   if (node) return [node.name, nodeView(node, model, problems)];
   const service = list === "services" && model.services.find((it) => it.name === name);
   if (service) return [name, serviceView(service, model, problems)];
+  const aliased = list === "services" ? model.services.filter((it) => it.aliases.includes(name)) : [];
+  if (aliased.length === 1) return [name, serviceView(aliased[0], model, problems)];
+  if (aliased.length > 1) return [name, listView(list, model, { ...matches, services: aliased }, "")];
   const network = list === "networks" && model.networks.find((it) => it.name === name);
   if (network) return [name, networkView(network, problems)];
   const back = h("a", { href: `/${list}` }, `Show all ${list}`);
@@ -125,17 +136,40 @@ function followLog({ node, name, shown }) {
 }
 
 /**
- * @param {string} project
- * @returns {Releases}
+ * @param {Project} project
+ * @returns {ProjectData}
  */
-function followReleases(project) {
-  const key = `${project} ${document.hidden}`;
-  if (task?.key === key && task.releases) return task.releases;
+function followProject({ name, urls }) {
+  const key = `${name} ${urls.length > 0} ${parameter("status")} ${document.hidden}`;
+  if (task?.key === key && task.project) return task.project;
+  const earlier = task?.key.startsWith(`${name} `) ? task.project : undefined;
   stopTask();
-  const releases = new Releases();
-  task = { key, stop: new AbortController(), releases };
-  if (!document.hidden) void releases.follow(project, task.stop.signal, scheduleDraw);
-  return releases;
+  /** @type {ProjectData} */
+  const data = earlier ?? { releases: new Poll(), activity: new Poll(), requests: new Poll() };
+  task = { key, stop: new AbortController(), project: data };
+  if (document.hidden) return data;
+  const { signal } = task.stop;
+  void data.releases.follow(path("api", "releases", name), RELEASE_PAUSE_MS, signal, scheduleDraw);
+  if (urls.length > 0) {
+    const requests = withQuery(path("api", "requests", name), { status: parameter("status") });
+    void data.requests.follow(requests, TRAFFIC_PAUSE_MS, signal, scheduleDraw);
+    void data.activity.follow(path("api", "activity", name), TRAFFIC_PAUSE_MS, signal, scheduleDraw);
+  }
+  return data;
+}
+
+/**
+ * @param {string} name
+ * @returns {Poll<ServiceLog>}
+ */
+function readServiceLog(name) {
+  const key = path("api", "service-logs", name) + location.search;
+  if (task?.key === key && task.serviceLog) return task.serviceLog;
+  stopTask();
+  const serviceLog = new Poll();
+  task = { key, stop: new AbortController(), serviceLog };
+  void serviceLog.follow(key, Infinity, task.stop.signal, scheduleDraw);
+  return serviceLog;
 }
 
 /**
@@ -164,7 +198,8 @@ function startTrace(model) {
  * @returns {void}
  */
 function showLocation() {
-  stopTask();
+  // A view that loses its data becomes shorter, and so loses its scroll position.
+  if (!task?.project) stopTask();
   draw();
   for (const input of root.querySelectorAll("input")) input.value = input.defaultValue;
 }

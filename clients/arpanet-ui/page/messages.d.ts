@@ -107,13 +107,21 @@ export interface BackupSummary {
   awaits_restore: boolean;
 }
 
+export interface Changes {
+  earlier_image?: string;
+  variables?: string[];
+  files?: string[];
+  settings?: string[];
+  omitted: number;
+}
+
 export interface Revision {
   number: number;
   image: string;
   image_id: string;
   deployed_at: number;
   node: string;
-  changes?: { earlier_image?: string; variables?: string[]; files?: string[]; settings?: string[]; omitted: number };
+  changes?: Changes;
   rollback_to?: number;
   has_failed?: true;
 }
@@ -124,6 +132,13 @@ export interface ReleasedService {
   revision: Revision;
 }
 
+export interface FailedDeploy {
+  failed_at: number;
+  node: string;
+  cause: string;
+  services: { name: string; change: string; image: string; changes?: Changes }[];
+}
+
 export interface Release {
   number: number;
   name?: string;
@@ -132,6 +147,15 @@ export interface Release {
   is_rollback?: true;
   rollback_to?: number;
   services: ReleasedService[];
+  failed_deploys?: FailedDeploy[];
+}
+
+export interface Replica {
+  node: string;
+  name: string;
+  state: string;
+  reason: string | null;
+  cause?: string;
 }
 
 export interface Application {
@@ -139,9 +163,74 @@ export interface Application {
   project: string | null;
   running: number;
   expected: number;
-  containers: { node: string; name: string; state: string; reason: string | null; cause?: string }[];
+  containers: Replica[];
   deploy?: { kind: string; state: string; replaced: number; total: number };
   history?: Revision[];
+}
+
+export interface JobRun {
+  started: number;
+  container: string;
+  outcome: string;
+  cause?: string | null;
+}
+
+export interface JobStatus {
+  service: string;
+  name: string;
+  schedule: string;
+  timezone: string;
+  next?: number | null;
+  running?: JobRun | null;
+  last?: JobRun | null;
+  missed?: { cause: string; is_open?: boolean } | null;
+}
+
+export interface Gap {
+  message: string;
+}
+
+export interface LogLine {
+  /** As in RFC 3339. */
+  time?: string | null;
+  replica: string;
+  revision?: number | null;
+  stream: string;
+  text: string;
+}
+
+export interface ServiceLog {
+  lines: LogLine[];
+  gaps: Gap[];
+}
+
+export interface ShownRequest {
+  /** As in RFC 3339. */
+  time: string;
+  service: string;
+  method: string;
+  host: string;
+  path: string;
+  status: number;
+  duration_ms: number;
+  error: string | null;
+}
+
+export interface RecentRequests {
+  requests: ShownRequest[];
+  gaps: Gap[];
+}
+
+export interface RequestSummary {
+  start: number;
+  requests: number;
+  server_errors: number;
+  p95_ms?: number | null;
+}
+
+export interface Activity {
+  services: { service: string; minutes?: RequestSummary[] }[];
+  gaps?: Gap[];
 }
 
 export interface Details {
@@ -157,6 +246,7 @@ export interface Details {
   ingress: IngressPort[];
   urls: UrlStatus[];
   backups: BackupSummary[];
+  jobs: JobStatus[];
   problems: {
     kind: string;
     level: "failure" | "warning" | "note";
@@ -164,6 +254,7 @@ export interface Details {
     detail?: string | null;
     hint: string;
     subjects: { kind: string; id: string }[];
+    projects: string[];
   }[];
 }
 

@@ -1,9 +1,11 @@
 // Joins the parts of the state, and gives each item the status that all views show. The agent's problems decide which items are unwell.
 
 import { byOrder, sortKey } from "./format.js";
-import { path } from "./routes.js";
+import { buildProjects } from "./projects.js";
+import { path, servicePath } from "./routes.js";
 
-/** @import { Application, BackupSummary, Details, ErrorReport, Health, IngressPort, Instance, NetworkDetails, NodeDetails, ShownContainer, UrlStatus } from "./messages.d.ts" */
+/** @import { Application, BackupSummary, Details, ErrorReport, Health, IngressPort, Instance, JobStatus, NetworkDetails, NodeDetails, Replica, ShownContainer, UrlStatus } from "./messages.d.ts" */
+/** @import { Project } from "./projects.js" */
 /** @import { State } from "./state.js" */
 
 /** @typedef {"ok" | "pending" | "warning" | "failure" | "unknown" | "off"} Level */
@@ -20,19 +22,29 @@ import { path } from "./routes.js";
  * @property {Container[]} containers
  */
 /** @typedef {Item & NodeDetails & NodeFields} Node */
-/** @typedef {Item & { node: Node, shown: ShownContainer, health?: Health, project?: string, networks: Network[], role?: Status }} Container */
+/** @typedef {Item & { node: Node, shown: ShownContainer, health?: Health, project?: string, service?: string, networks: Network[], role?: Status }} Container */
 /** @typedef {Item & NetworkDetails & { containers: Container[] }} Network */
 /** @typedef {{ instance: Instance, status: Status, node?: Node, container?: Container }} Provider */
-/** @typedef {Item & { providers: Provider[], isBuiltIn: boolean, application?: Application }} Service */
-/** @typedef {Item & IngressPort} Port */
+/**
+ * @typedef {object} ServiceFields
+ * @property {Provider[]} providers
+ * @property {string[]} aliases The other names under which its containers are instances in DNS.
+ * @property {boolean} isBuiltIn
+ * @property {boolean} isAvailable Whether a container serves, which its status does not show during a deploy.
+ * @property {Application} [application]
+ */
+/** @typedef {Item & ServiceFields} Service */
+/** @typedef {Item & IngressPort & { states: Status[] }} Port */
 /** @typedef {Item & UrlStatus} Url */
 /** @typedef {Item & BackupSummary} Backups */
+/** @typedef {JobStatus & { status: Status }} Job */
 /**
  * @typedef {object} Model
  * @property {Details} details
  * @property {boolean} hasLinks Whether the nodes have been asked for their links.
  * @property {Map<string, Node>} nodeAt The nodes by address.
  * @property {Map<string, Container>} containerAt The containers by IP address.
+ * @property {Project[]} projects
  * @property {Node[]} nodes
  * @property {Container[]} containers
  * @property {Service[]} services
@@ -43,6 +55,12 @@ import { path } from "./routes.js";
  */
 
 /** @typedef {(subject: string, ...kinds: string[]) => Level | undefined} ProblemLevel */
+/** @typedef {(node: string, container: string) => (Replica & { service: string }) | undefined} ReplicaLookup */
+
+/** The cluster runs this service for the URLs of all projects. */
+const PROXY_SERVICE = "arpanet2-https/proxy";
+/** The parts of a container's name that change during a deploy. Its instances and its service report that at different times. */
+const STAGE_MARKS = /^[0-9a-f]{12}_|\.(next|old|failed)-[^.]*$/g;
 
 /** @type {(level: Level, label: string) => Status} */
 const status = (level, label) => ({ level, label });
@@ -62,14 +80,35 @@ function indexProblems({ problems }) {
 
 /**
  * @param {State} state
+ * @returns {ReplicaLookup} Finds a container of a service by its name, or else one of the same replica.
+ */
+function indexReplicas({ applications }) {
+  const all = [...applications.values()].flatMap(({ name, containers }) => containers.map((replica) => ({ ...replica, service: name })));
+  const byReplica = Map.groupBy(all, ({ node, name }) => `${node}/${name.replace(STAGE_MARKS, "")}`);
+  return (node, name) => {
+    const found = byReplica.get(`${node}/${name.replace(STAGE_MARKS, "")}`);
+    return found?.find((replica) => replica.name === name) ?? found?.[0];
+  };
+}
+
+/**
+ * @param {Replica | undefined} replica
+ * @returns {Status | undefined} The failure of a container in a crash loop. Its engine and its instances report none while it runs.
+ */
+function statusOfLoop(replica) {
+  return replica?.state === "restarting" ? statusOfServing(replica) : undefined;
+}
+
+/**
+ * @param {State} state
  * @param {Details} details
  * @returns {Model}
  */
 export function buildModel(state, details) {
-  const levelOf = indexProblems(details);
+  const [levelOf, replicaOf] = [indexProblems(details), indexReplicas(state)];
   const nodeAt = buildNodes(state, details, levelOf);
   const networks = details.networks.map((network) => toNetwork(network, levelOf));
-  const containers = buildContainers(state, nodeAt, networks, levelOf);
+  const containers = buildContainers(state, nodeAt, networks, levelOf, replicaOf);
   const roles = rolesOfMembers(details);
   /** @type {Map<string, Container>} */
   const containerAt = new Map();
@@ -79,18 +118,23 @@ export function buildModel(state, details) {
     const isPreferred = container.shown.state === "running" && container.node.isCurrent;
     for (const { ip } of container.shown.addresses) if (isPreferred || !containerAt.has(ip)) containerAt.set(ip, container);
   }
+  const services = buildServices(state, nodeAt, containerAt, levelOf, replicaOf);
+  const urls = details.urls.map((url) => toUrl(url, levelOf));
+  const backups = details.backups.map((service) => toBackups(service, levelOf));
+  const jobs = details.jobs.map((job) => ({ ...job, status: statusOfJob(job, levelOf) }));
   return {
     details,
     hasLinks: state.links !== undefined,
     nodeAt,
     containerAt,
+    projects: buildProjects(details, services, urls, backups, jobs),
     nodes: [...nodeAt.values()].sort(byOrder),
     containers,
-    services: buildServices(state, nodeAt, containerAt, levelOf),
+    services,
     networks: networks.sort(byOrder),
-    ingress: details.ingress.map((port) => toPort(port, levelOf)).sort(byOrder),
-    urls: details.urls.map((url) => toUrl(url, levelOf)),
-    backups: details.backups.map((service) => toBackups(service, levelOf)),
+    ingress: details.ingress.map((port) => toPort(port, levelOf, replicaOf)).sort(byOrder),
+    urls,
+    backups,
   };
 }
 
@@ -192,26 +236,29 @@ function toNetwork(network, levelOf) {
  * @param {Map<string, Node>} nodeAt
  * @param {Network[]} networks Receives the networks that have no name.
  * @param {ProblemLevel} levelOf
+ * @param {ReplicaLookup} replicaOf
  * @returns {Container[]}
  */
-function buildContainers(state, nodeAt, networks, levelOf) {
+function buildContainers(state, nodeAt, networks, levelOf, replicaOf) {
   const networkAt = new Map(networks.map((network) => [network.net, network]));
   /** @type {Container[]} */
   const containers = [];
   for (const [key, { node: address, order, shown }] of state.containers) {
     const node = nodeAt.get(address);
     if (!node) continue;
-    const health = state.health.get(key);
+    const [health, replica] = [state.health.get(key), replicaOf(address, shown.name)];
+    const known = statusOfLoop(replica) ?? statusOfContainer(shown, health, `container ${key}`, levelOf);
     containers.push({
       name: shown.name,
       // Addresses and container names need no escaping.
       href: `/containers/${key}`,
       order,
-      status: node.isCurrent ? statusOfContainer(shown, health, `container ${key}`, levelOf) : status("unknown", "unknown"),
+      status: node.isCurrent ? known : status("unknown", "unknown"),
       node,
       shown,
       health,
       project: shown.labels["com.docker.compose.project"],
+      service: replica?.service ?? shown.service ?? undefined,
       networks: [],
     });
   }
@@ -255,9 +302,10 @@ function statusOfContainer({ state, failure, engine_health }, health, subject, l
  * @param {Map<string, Node>} nodeAt
  * @param {Map<string, Container>} containerAt
  * @param {ProblemLevel} levelOf
- * @returns {Service[]}
+ * @param {ReplicaLookup} replicaOf
+ * @returns {Service[]} An instance in DNS belongs to the service of its container, so `cache` is no service beside `blog/cache`.
  */
-function buildServices(state, nodeAt, containerAt, levelOf) {
+function buildServices(state, nodeAt, containerAt, levelOf, replicaOf) {
   /** @type {Map<string, Provider[]>} */
   const byName = new Map();
   for (const instance of state.instances.values()) {
@@ -265,8 +313,12 @@ function buildServices(state, nodeAt, containerAt, levelOf) {
     const holder = containerAt.get(instance.ip);
     const container = holder?.node === node ? holder : undefined;
     const isDrained = Boolean(node?.drained) || container?.health?.why === "drained";
-    const provider = { instance, node, container, status: statusOfInstance(instance.health, isDrained) };
-    if (!byName.get(instance.service)?.push(provider)) byName.set(instance.service, [provider]);
+    // The id of a container's instance is `NODE:CONTAINER:IP`.
+    const [, containerName, ip] = instance.id.split(":");
+    const replica = ip === instance.ip ? replicaOf(instance.node, containerName) : undefined;
+    const provider = { instance, node, container, status: statusOfLoop(replica) ?? statusOfInstance(instance.health, isDrained) };
+    const name = replica?.service ?? instance.service;
+    if (!byName.get(name)?.push(provider)) byName.set(name, [provider]);
   }
   for (const name of state.applications.keys()) if (!byName.has(name)) byName.set(name, []);
   const services = [...byName].map(([name, providers]) => {
@@ -275,7 +327,7 @@ function buildServices(state, nodeAt, containerAt, levelOf) {
       ["arpanet2", "docker"].includes(name) &&
       providers.length > 0 &&
       providers.every(({ instance }) => instance.id === `${instance.node}:${name}`);
-    const isBuiltIn = isOwn || name === "consul";
+    const isBuiltIn = isOwn || name === "consul" || name === PROXY_SERVICE;
     const order = `${Number(isBuiltIn)} ${sortKey(name)}`;
     const application = state.applications.get(name);
     const states = providers.map((it) => it.status);
@@ -283,10 +335,18 @@ function buildServices(state, nodeAt, containerAt, levelOf) {
     for (const container of application?.containers ?? [])
       if (providers.length === 0 || container.state !== "running") states.push(statusOfServing(container));
     let summary = providers.length === 0 && application?.expected === 0 ? status("off", "stopped") : summarize(states);
-    if (levelOf(`service ${name}`, "services_unavailable")) summary = status("failure", "unavailable");
-    else if (levelOf(`service ${name}`, "checks_failing", "containers_down")) summary = status("warning", "degraded");
+    const aliases = [...new Set(providers.map(({ instance }) => instance.service))].filter((alias) => alias !== name);
+    // Several projects can have one alias, so its problems count only for the containers that they list.
+    const listed = aliases.length > 0 ? (application?.containers ?? []) : [];
+    const subjects = [`service ${name}`, ...listed.map((replica) => `container ${replica.node}/${replica.name}`)];
+    const has = (/** @type {string[]} */ ...kinds) => subjects.some((subject) => levelOf(subject, ...kinds));
+    if (has("services_unavailable")) summary = status("failure", "unavailable");
+    else if (has("checks_failing", "containers_down")) summary = status("warning", "degraded");
+    const errors = levelOf(`service ${name}`, "server_errors", "url");
+    if (errors && summary.level === "ok") summary = status(errors, "failing requests");
+    const isAvailable = summary.level === "ok" || summary.level === "warning";
     if (application?.deploy && summary.level !== "failure") summary = statusOfDeploy(application.deploy);
-    return { name, href: path("services", name), order, status: summary, providers, isBuiltIn, application };
+    return { name, href: servicePath(name), order, status: summary, providers, aliases, isBuiltIn, isAvailable, application };
   });
   return services.sort(byOrder);
 }
@@ -296,7 +356,7 @@ function buildServices(state, nodeAt, containerAt, levelOf) {
  * @param {boolean} isDrained
  * @returns {Status}
  */
-export function statusOfInstance(health, isDrained) {
+function statusOfInstance(health, isDrained) {
   if (health === "passing") return status("ok", "passing");
   if (health === "starting") return status("pending", "starting");
   if (health === "standby") return status("off", "standby");
@@ -348,14 +408,19 @@ function summarize(instances) {
 /**
  * @param {IngressPort} port
  * @param {ProblemLevel} levelOf
+ * @param {ReplicaLookup} replicaOf
  * @returns {Port}
  */
-function toPort(port, levelOf) {
-  let summary = summarize(port.instances.map((it) => statusOfInstance(it.state, false)));
+function toPort(port, levelOf, replicaOf) {
+  const states = port.instances.map(
+    ({ node, container, state }) => statusOfLoop(replicaOf(node, container)) ?? statusOfInstance(state, false),
+  );
+  let summary = summarize(states);
   if (levelOf(`port ${port.port}`, "ingress_unavailable")) summary = status("failure", "unavailable");
   else if (levelOf(`port ${port.port}`, "conflict")) summary = status("warning", "conflict");
   return {
     ...port,
+    states,
     name: port.port,
     href: `/ingress?q=${encodeURIComponent(port.port)}`,
     order: sortKey(port.port),
@@ -368,8 +433,10 @@ function toPort(port, levelOf) {
  * @param {ProblemLevel} levelOf
  * @returns {Status}
  */
-function statusOfUrl({ url, certificate, order_error, running }, levelOf) {
-  if (levelOf(`url ${url}`, "url")) return status("failure", "unavailable");
+function statusOfUrl({ url, service, certificate, order_error, running }, levelOf) {
+  if (levelOf(`url ${url}`, "url") ?? levelOf(`service ${service}`, "url", "services_unavailable")) return status("failure", "unavailable");
+  const errors = levelOf(`url ${url}`, "server_errors");
+  if (errors) return status(errors, "server errors");
   const level = levelOf(`url ${url}`, "certificate");
   if (level) return status(level, certificate?.validity ?? (order_error ? "no certificate" : "ordering"));
   return running === 0 ? status("unknown", "not serving") : status("ok", "serving");
@@ -392,6 +459,8 @@ const toUrl = (url, levelOf) => ({
 function statusOfBackups({ name, schedule, count, failure, damage, is_overdue, is_restoring, awaits_restore }, levelOf) {
   const level = levelOf(`service ${name}`, "backup");
   if (!level) {
+    if (levelOf(`service ${name}`, "unreachable_backup")) return status("warning", "unreachable");
+    if (levelOf(`service ${name}`, "local_backup")) return status("warning", "on the same host");
     if (!schedule) return status("off", "not scheduled");
     return count === 0 ? status("pending", "none yet") : status("ok", "current");
   }
@@ -409,3 +478,15 @@ const toBackups = (service, levelOf) => ({
   order: service.name,
   status: statusOfBackups(service, levelOf),
 });
+
+/**
+ * @param {JobStatus} job
+ * @param {ProblemLevel} levelOf
+ * @returns {Status}
+ */
+function statusOfJob({ service, name, last, missed }, levelOf) {
+  const level = levelOf(`job ${service}/${name}`, "job");
+  if (missed?.is_open) return status(level ?? "off", "missed");
+  if (!last) return status("pending", "none yet");
+  return status(level ?? (last.outcome === "succeeded" ? "ok" : "off"), last.outcome.replace("_", " "));
+}

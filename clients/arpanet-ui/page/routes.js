@@ -9,6 +9,23 @@ export function path(...segments) {
 }
 
 /**
+ * @param {string} name Such as `shop/web`, whose slash stays in the path.
+ * @returns {string}
+ */
+export function servicePath(name) {
+  return path("services", ...name.split("/"));
+}
+
+/**
+ * @param {string} name A project or a service.
+ * @param {Record<string, string>} selection
+ * @returns {string}
+ */
+export function logPath(name, selection) {
+  return withQuery(path("logs", ...name.split("/")), selection);
+}
+
+/**
  * @param {string} base
  * @param {Record<string, string>} parameters Empty ones are left out.
  * @returns {string}

@@ -1,19 +1,24 @@
 // Selects the items that match the search field.
 
-/** @import { Backups, Container, Model, Network, Node, Port, Service, Url } from "./model.js" */
-/** @typedef {Pick<Model, "nodes" | "containers" | "services" | "networks" | "ingress" | "urls" | "backups">} Matches */
+/** @import { Container, Item, Model, Network, Node, Port, Service } from "./model.js" */
+/** @import { Project } from "./projects.js" */
+/** @typedef {Pick<Model, "projects" | "nodes" | "containers" | "services" | "networks" | "ingress" | "urls" | "backups">} Matches */
 /** @typedef {(string | null | undefined)[]} Texts */
 
 /** @type {(labels?: Record<string, string>) => string[]} */
 const pairs = (labels = {}) => Object.entries(labels).map(([key, value]) => `${key}=${value}`);
 
+/** @type {(project: Project) => Texts} */
+const ofProject = ({ services, urls }) => [...services, ...urls].map((item) => item.name);
+
 /** @type {(node: Node) => Texts} */
 const ofNode = (node) => [node.address, node.role, node.endpoint, ...pairs(node.labels)];
 
 /** @type {(container: Container) => Texts} */
-const ofContainer = ({ shown, node, project, networks }) => [
+const ofContainer = ({ shown, node, project, service, networks }) => [
   shown.image,
   shown.service,
+  service,
   ...shown.ports,
   ...shown.ingress,
   shown.id.slice(0, 12),
@@ -24,7 +29,8 @@ const ofContainer = ({ shown, node, project, networks }) => [
 ];
 
 /** @type {(service: Service) => Texts} */
-const ofService = ({ providers }) => providers.flatMap(({ instance }) => [`${instance.ip}:${instance.port}`, ...instance.tags]);
+const ofService = ({ providers }) =>
+  providers.flatMap(({ instance }) => [instance.service, `${instance.ip}:${instance.port}`, ...instance.tags]);
 
 /** @type {(network: Network) => Texts} */
 const ofNetwork = (network) => [network.net];
@@ -40,13 +46,14 @@ const ofPort = (port) => [port.service, ...port.instances.flatMap((it) => [it.co
 export function search(model, query) {
   const words = query.toLowerCase().split(/\s+/).filter(Boolean);
   if (words.length === 0) return model;
-  /** @type {<T extends Node | Container | Service | Network | Port | Url | Backups>(items: T[], texts: (item: T) => Texts) => T[]} */
+  /** @type {<T extends Item>(items: T[], texts: (item: T) => Texts) => T[]} */
   const filter = (items, texts) =>
     items.filter((item) => {
       const text = [item.name, item.status.label, ...texts(item)].join(" ").toLowerCase();
       return words.every((word) => text.includes(word));
     });
   return {
+    projects: filter(model.projects, ofProject),
     nodes: filter(model.nodes, ofNode),
     containers: filter(model.containers, ofContainer),
     services: filter(model.services, ofService),

@@ -2,11 +2,12 @@
 
 import { h } from "./dom.js";
 import { integer, size } from "./format.js";
-import { here, parameter } from "./routes.js";
+import { here, parameter, servicePath } from "./routes.js";
 
 /** @import { Child, Children, View } from "./dom.js" */
-/** @import { Resources } from "./messages.d.ts" */
+/** @import { Gap, Resources } from "./messages.d.ts" */
 /** @import { Item, Level, Status } from "./model.js" */
+/** @import { Poll } from "./poll.js" */
 /** @import { Problem } from "./problems.js" */
 
 const ROWS_PER_PAGE = 100;
@@ -44,6 +45,15 @@ export const muted = (text) => h("span", { class: "muted" }, text);
 /** @type {(text: Child) => View} */
 export const mono = (text) => h("span", { class: "mono" }, text);
 
+/** @type {(text: Child) => View} */
+export const longText = (text) => h("span", { class: "mono long" }, text);
+
+/** @type {(text: Child) => Child} */
+export const tag = (text) => text && h("span", { class: "tag" }, text);
+
+/** @type {(name: string) => View} */
+export const serviceLink = (name) => h("a", { href: servicePath(name) }, name);
+
 /** @type {(children: Children) => Child} */
 export const row = (children) => children.length > 0 && h("span", { class: "row" }, children);
 
@@ -70,6 +80,26 @@ export function hint(text) {
 }
 
 /**
+ * @template T
+ * @param {Poll<T>} poll
+ * @param {string} subject Begins the sentence about an error.
+ * @param {(value: T) => Child} view
+ * @returns {Child}
+ */
+export function loaded({ value, error }, subject, view) {
+  if (error) return [empty(`${subject} is not available: ${error.message}.`), hint(error.hint)];
+  return value ? view(value) : empty("Loading…");
+}
+
+/**
+ * @param {Gap[]} [gaps] The parts that a result lacks, such as that of a node that is down.
+ * @returns {Child}
+ */
+export function gapList(gaps = []) {
+  return gaps.map(({ message }) => h("p", { class: "gap" }, icon("warning"), `Incomplete: ${message}`));
+}
+
+/**
  * @param {Problem[]} problems
  * @param {Item} [shown] The item of the current view, which needs no link.
  * @returns {Child}
@@ -86,16 +116,17 @@ export function problemList(problems, shown) {
 /**
  * The top of an item's view, with its problems.
  * @param {[title: string, href: string]} list The list that has the item.
- * @param {Item} item
+ * @param {Item & { services?: Item[] }} item
  * @param {Problem[]} problems All problems of the cluster.
  * @param {Children} actions
  * @returns {Children}
  */
 export function itemHeader([title, href], item, problems, ...actions) {
+  const parts = [item, ...(item.services ?? [])];
   return [
     h("p", { class: "trail" }, h("a", { href }, title), " /"),
     h("div", { class: "title" }, h("h1", {}, item.name), badge(item.status), h("span", { class: "actions" }, actions)),
-    problemList(problems.filter((problem) => problem.items.includes(item)).slice(0, 10), item),
+    problemList(problems.filter((problem) => problem.items.some((other) => parts.includes(other))).slice(0, 10), item),
   ];
 }
 
@@ -139,16 +170,13 @@ export function table(columns, items, toRow) {
   const sorted = items.length > ROWS_PER_PAGE ? [...items.filter(isBad), ...items.filter((item) => !isBad(item))] : items;
   const all = sorted.slice(0, limit).map((item) => {
     const [key, ...cells] = toRow(item);
-    return { key, cells: cells.map((cell, index) => h("td", { "data-column": columns[index] }, cell)) };
+    return { key, cells: cells.map((cell) => h("div", {}, cell)) };
   });
   const isUsed = columns.map((_, index) => all.some(({ cells }) => cells[index].children.length > 0));
-  const rows = all.map(({ key, cells }) =>
-    h(
-      "tr",
-      { key },
-      cells.filter((_, index) => isUsed[index]),
-    ),
-  );
+  // On a phone, a cell is a grid of its title and its content. So the content must be one element.
+  const toCell = (/** @type {View} */ cell, /** @type {number} */ index) =>
+    isUsed[index] && h("td", { "data-column": columns[index] }, cell.children.length > 0 && cell);
+  const rows = all.map(({ key, cells }) => h("tr", { key }, cells.map(toCell)));
   const head = h(
     "tr",
     {},

@@ -11,14 +11,14 @@ use subtle::ConstantTimeEq;
 pub(crate) struct Access {
     #[debug(skip)]
     token: String,
-    is_loopback: bool,
+    listening_at: IpAddr,
 }
 
 impl Access {
     pub(crate) fn new(listening_at: IpAddr) -> Self {
         Self {
             token: hex::encode(rand::random::<[u8; 16]>()),
-            is_loopback: listening_at.to_canonical().is_loopback(),
+            listening_at: listening_at.to_canonical(),
         }
     }
 
@@ -33,6 +33,12 @@ impl Access {
         token.is_some_and(|token| token.ct_eq(self.token.as_bytes()).into())
     }
 
+    /// Whether a connection comes from this host, as one through `ssh -L` does. No network has then carried its data unencrypted.
+    pub(crate) fn is_local(&self, peer: IpAddr) -> bool {
+        let peer = peer.to_canonical();
+        peer.is_loopback() || peer == self.listening_at
+    }
+
     /// Whether `Host` is `localhost` or an IP address. Another site could point any other name to this server.
     ///
     /// Any port is accepted, because a tunnel can change it. NAT can change an address other than loopback.
@@ -42,7 +48,7 @@ impl Access {
         authority.is_some_and(|authority| {
             let host = authority.host();
             match host.trim_matches(['[', ']']).parse::<IpAddr>() {
-                Ok(ip) => ip.to_canonical().is_loopback() || !self.is_loopback,
+                Ok(ip) => ip.to_canonical().is_loopback() || !self.listening_at.is_loopback(),
                 Err(_) => host.eq_ignore_ascii_case("localhost"),
             }
         })

@@ -125,6 +125,20 @@ pub(crate) fn shorten_check_result(why: &mut String) {
     }
 }
 
+/// Removes the arguments of a check from the cause of a failed deploy. That text can end anywhere in the result of the check.
+pub(crate) fn shorten_cause(cause: &mut String) {
+    let separators = ["health check: ", "health check fails: "];
+    let ends = separators.map(|text| Some(cause.find(text)? + text.len()));
+    if let Some(start) = ends.into_iter().flatten().min() {
+        let mut why = cause.split_off(start);
+        if why.starts_with("cmd:") || !why.contains(": ") {
+            why = without_arguments(&why);
+        }
+        shorten_check_result(&mut why);
+        cause.push_str(&why);
+    }
+}
+
 /// Shortens a command line to its program, and a path to the part before its query.
 fn without_arguments(line: &str) -> String {
     match line.find([' ', '\t', '\n', '?', '=']) {

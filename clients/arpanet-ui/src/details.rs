@@ -7,12 +7,13 @@ use arpanet_client::problems::{Problem, ProblemKind};
 use arpanet_client::{ListedIngress, ListedNetwork, NodeClient, NodeSummary, StackInfo};
 use arpanet_core::backup::ServiceBackups;
 use arpanet_core::cluster::NodeStatus;
+use arpanet_core::job::JobStatus;
 use arpanet_core::leadership::Group;
 use arpanet_core::overlay::RelayedPath;
 use arpanet_core::{NodeAddr, Result};
 use serde::Serialize;
 
-use crate::container::shorten_check_result;
+use crate::container::{shorten_cause, shorten_check_result};
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Details {
@@ -29,6 +30,7 @@ pub(crate) struct Details {
     ingress: Vec<ListedIngress>,
     urls: Vec<UrlStatus>,
     backups: Vec<BackupSummary>,
+    jobs: Vec<JobStatus>,
     problems: Vec<Problem>,
 }
 
@@ -43,29 +45,31 @@ struct BackupSummary {
 impl From<ServiceBackups> for BackupSummary {
     fn from(mut service: ServiceBackups) -> Self {
         let count = service.backups.len();
-        service.backups.truncate(1);
+        service.backups = Vec::from_iter(service.latest().or(service.backups.first()).cloned());
         Self { service, count }
     }
 }
 
 impl Details {
     pub(crate) async fn fetch(agent: &NodeClient) -> Result<Self> {
-        let (status, nodes, networks, ingress, https, backups, problems) = tokio::join!(
+        let (status, nodes, networks, ingress, https, backups, jobs, problems) = tokio::join!(
             agent.status(),
             agent.nodes(),
             agent.networks(),
             agent.ingress(),
             agent.https(),
             async { agent.backups().list().await },
+            async { agent.deployments().jobs().await },
             agent.problems(true),
         );
         let (status, mut problems) = (status?, problems?);
-        let of_containers = problems
-            .iter_mut()
-            .filter(|it| it.kind == ProblemKind::Container);
-        of_containers
-            .flat_map(|it| &mut it.detail)
-            .for_each(shorten_check_result);
+        for problem in &mut problems {
+            match (problem.kind, &mut problem.detail) {
+                (ProblemKind::Container, Some(detail)) => shorten_check_result(detail),
+                (ProblemKind::DeployFailed, Some(detail)) => shorten_cause(detail),
+                _ => {}
+            }
+        }
         Ok(Self {
             node: status.node,
             stack: status.stack,
@@ -77,10 +81,11 @@ impl Details {
             groups: status.groups,
             networks: networks?,
             ingress: ingress?,
-            // A node without Docker, or without the Cargo feature `backups`, refuses the request.
+            // A node without Docker, or without the Cargo feature `backups`, refuses these requests.
             backups: Vec::from_iter(
                 (backups.unwrap_or_default().services.into_iter()).map(BackupSummary::from),
             ),
+            jobs: jobs.unwrap_or_default(),
             urls: https?.urls,
             problems,
         })

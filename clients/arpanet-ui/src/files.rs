@@ -8,15 +8,17 @@ use axum::routing::get;
 const INDEX: &str = include_str!("../page/index.html");
 
 /// The paths for which `page/main.js` has a view.
-const VIEWS: [&str; 15] = [
+const VIEWS: [&str; 17] = [
     "/",
     "/nodes",
     "/nodes/{node}",
     "/containers",
     "/containers/{node}/{name}",
     "/services",
-    "/services/{name}",
+    "/services/{*name}",
+    "/projects",
     "/projects/{name}",
+    "/logs/{*name}",
     "/networks",
     "/networks/{name}",
     "/ingress",
@@ -43,8 +45,9 @@ const FILES: &[(&str, &str)] = files![
     "logs.js",
     "main.js",
     "model.js",
+    "poll.js",
     "problems.js",
-    "releases.js",
+    "projects.js",
     "routes.js",
     "search.js",
     "state.js",
@@ -53,10 +56,13 @@ const FILES: &[(&str, &str)] = files![
     "views/frame.js",
     "views/history.js",
     "views/lists.js",
+    "views/log.js",
     "views/map.js",
     "views/network.js",
     "views/node.js",
     "views/overview.js",
+    "views/project.js",
+    "views/requests.js",
     "views/service.js",
     "views/why.js",
 ];

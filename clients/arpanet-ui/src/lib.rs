@@ -6,6 +6,7 @@ mod container;
 mod details;
 mod feed;
 mod files;
+mod output;
 mod routes;
 mod server;
 

@@ -1,9 +1,12 @@
 //! All requests that the server accepts. Each builds its own request to the agent, so a browser cannot choose another.
 
+use std::net::SocketAddr;
+
 use arpanet_client::{ErrorReport, LogQuery, NodeClient, WhyQuery};
+use arpanet_core::deployment::ActivityQuery;
 use arpanet_core::{Error, ErrorKind};
 use axum::body::Body;
-use axum::extract::{Path, Query, Request, State};
+use axum::extract::{ConnectInfo, Path, Query, Request, State};
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
@@ -12,10 +15,9 @@ use axum::{Json, Router};
 use tokio_util::io::ReaderStream;
 
 use crate::access::Access;
+use crate::container::shorten_cause;
+use crate::output::{LOG_TAIL_LINES, LogSelection, RecentRequests, RequestSelection, ServiceLog};
 use crate::{feed, files};
-
-/// The lines of a log that precede its new output.
-const LOG_TAIL_LINES: usize = 200;
 
 const SECURITY_HEADERS: [(&str, &str); 6] = [
     (
@@ -32,10 +34,14 @@ const SECURITY_HEADERS: [(&str, &str); 6] = [
 
 pub(crate) fn router(agent: NodeClient, access: Access) -> Router {
     let api = Router::new()
+        .route("/api/logs/{node}/{container}", get(read_logs))
+        .route("/api/service-logs/{name}", get(read_service_log))
+        .route("/api/requests/{project}", get(list_requests))
+        .route_layer(from_fn_with_state(access.clone(), require_local_peer))
         .route("/api/feed", get(read_feed))
         .route("/api/why", get(diagnose))
-        .route("/api/logs/{node}/{container}", get(read_logs))
         .route("/api/releases/{project}", get(list_releases))
+        .route("/api/activity/{project}", get(read_activity))
         .route_layer(from_fn_with_state(access.clone(), require_token))
         .with_state(agent);
     api.merge(files::router())
@@ -99,6 +105,22 @@ async fn require_token(State(access): State<Access>, request: Request, next: Nex
         .into_response()
 }
 
+/// Logs and the paths of requests can have secrets and personal data, and the server has no TLS.
+async fn require_local_peer(
+    State(access): State<Access>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if access.is_local(peer.ip()) {
+        return next.run(request).await;
+    }
+    let message = "logs and requests do not leave their host unencrypted";
+    let error = Error::new(ErrorKind::PermissionDenied, message)
+        .with_hint("open the page through the ssh command that arpanet2 ui has printed");
+    (StatusCode::FORBIDDEN, Json(ErrorReport::from(&error))).into_response()
+}
+
 async fn read_feed(State(agent): State<NodeClient>) -> impl IntoResponse {
     (
         [(header::CONTENT_TYPE, "application/x-ndjson")],
@@ -117,7 +139,41 @@ async fn list_releases(
     State(agent): State<NodeClient>,
     Path(project): Path<String>,
 ) -> Result<impl IntoResponse, Failure> {
-    Ok(Json(agent.deployments().releases(&project).await?))
+    let mut releases = agent.deployments().releases(&project).await?;
+    for failure in releases
+        .iter_mut()
+        .flat_map(|release| &mut release.failed_deploys)
+    {
+        shorten_cause(&mut failure.cause);
+    }
+    Ok(Json(releases))
+}
+
+async fn read_activity(
+    State(agent): State<NodeClient>,
+    Path(project): Path<String>,
+) -> Result<impl IntoResponse, Failure> {
+    let mut query = ActivityQuery::default();
+    (query.project, query.minutes) = (Some(project), true);
+    Ok(Json(agent.deployments().activity(&query).await?))
+}
+
+async fn list_requests(
+    State(agent): State<NodeClient>,
+    Path(project): Path<String>,
+    Query(selection): Query<RequestSelection>,
+) -> Result<impl IntoResponse, Failure> {
+    Ok(Json(
+        RecentRequests::fetch(&agent, &project, selection).await?,
+    ))
+}
+
+async fn read_service_log(
+    State(agent): State<NodeClient>,
+    Path(name): Path<String>,
+    Query(selection): Query<LogSelection>,
+) -> Result<impl IntoResponse, Failure> {
+    Ok(Json(ServiceLog::fetch(&agent, &name, selection).await?))
 }
 
 async fn read_logs(

@@ -91,7 +91,9 @@ impl UiServer {
         let listener = self
             .listener
             .tap_io(|stream| drop(stream.set_nodelay(true)));
-        let served = axum::serve(listener, routes::router(agent, self.access)).await;
+        let router = routes::router(agent, self.access);
+        let service = router.into_make_service_with_connect_info::<SocketAddr>();
+        let served = axum::serve(listener, service).await;
         served.map_err(|source| {
             Error::new(ErrorKind::Unavailable, "the server of the page has failed")
                 .with_source(source)

@@ -4,7 +4,7 @@ import { h } from "../dom.js";
 import { count, time } from "../format.js";
 import { printable } from "../logs.js";
 import { path, withQuery } from "../routes.js";
-import { badge, button, facts, hint, itemHeader, labelSection, link, mono, muted, row, section } from "../widgets.js";
+import { badge, button, facts, hint, itemHeader, labelSection, link, mono, muted, row, section, serviceLink } from "../widgets.js";
 
 /** @import { Child, Children, View } from "../dom.js" */
 /** @import { Log } from "../logs.js" */
@@ -18,13 +18,13 @@ import { badge, button, facts, hint, itemHeader, labelSection, link, mono, muted
  * @returns {Children}
  */
 export function containerView(container, problems, log) {
-  const { shown, node, project } = container;
+  const { shown, node, project, service } = container;
   const names = [...new Set(shown.addresses.flatMap((address) => address.names))];
   const trace = shown.addresses.length > 0 && button(withQuery("/why", { from: container.name }), "Trace a connection");
   const network = facts([
     ["Addresses", shown.addresses.length > 0 ? shown.addresses.map((it) => address(it, container)) : muted("None in the cluster")],
     ["Names", row(names.map(mono))],
-    ["Service", shown.service && h("a", { href: path("services", shown.service) }, shown.service)],
+    ["Service", service && serviceLink(service)],
     ["Ingress", shown.ingress.length > 0 && h("a", { href: withQuery("/ingress", { q: container.name }) }, mono(shown.ingress.join(", ")))],
     ["Host ports", row(shown.ports.map(mono))],
     ["Checks", checks(container)],
@@ -34,7 +34,15 @@ export function containerView(container, problems, log) {
     ["Node", row([link(node), badge(node.status)])],
     ["Placement", shown.placement?.split("; ").map((reason) => h("p", {}, reason)) ?? muted("Started directly on this node")],
     ["Constraint", shown.constraint && mono(shown.constraint)],
-    ["Project", project && h("a", { href: withQuery("/containers", { q: project }) }, project)],
+    [
+      "Project",
+      project &&
+        h(
+          "a",
+          { href: service?.startsWith(`${project}/`) ? path("projects", project) : withQuery("/containers", { q: project }) },
+          project,
+        ),
+    ],
     shown.image ? ["Image", shown.image] : ["Program", shown.program],
     ["Created", time(1000 * shown.created)],
   ]);

@@ -1,67 +1,99 @@
-// The releases of a project, and the revisions of a service.
+// The releases and the failed deploys of a project, and the revisions of a service.
 
 import { h } from "../dom.js";
 import { time } from "../format.js";
-import { empty, hint, link, mono, problemList, row, section, table } from "../widgets.js";
+import { logPath } from "../routes.js";
+import { badge, link, mono, row, table, tag } from "../widgets.js";
 
 /** @import { Child, Children, View } from "../dom.js" */
-/** @import { Release, ReleasedService, Revision } from "../messages.d.ts" */
-/** @import { Item, Model, Status } from "../model.js" */
-/** @import { Problem } from "../problems.js" */
-/** @import { Releases } from "../releases.js" */
-
-/** @type {(text: Child) => Child} */
-const tag = (text) => text && h("span", { class: "tag" }, text);
+/** @import { Changes, FailedDeploy, Release, ReleasedService, Revision } from "../messages.d.ts" */
+/** @import { Model, Status } from "../model.js" */
 
 /** @type {(revision: Revision) => string} */
 const shortId = ({ image_id }) => image_id.replace("sha256:", "").slice(0, 12);
 
+/** @type {(href: string) => View} */
+const logLink = (href) => h("a", { class: "log-link", href }, "Log");
+
+/** @type {(service: string, revision: Revision) => View} */
+const logOfRevision = (service, { number }) => logLink(logPath(service, { revision: String(number) }));
+
+/** @type {(address: string, model: Model) => Child} */
+const nodeLink = (address, { nodeAt }) => {
+  const node = nodeAt.get(address);
+  return node ? link(node) : address;
+};
+
 /**
- * @param {string} project
- * @param {Releases} releases
+ * @param {{ name: string, change: string }} service
+ * @param {string} image
+ * @param {string} changes
  * @param {Model} model
- * @param {Problem[]} problems
  * @returns {Children}
  */
-export function projectView(project, { list, error }, model, problems) {
-  /** @type {Item[]} */
-  const services = model.services.filter((service) => service.application?.project === project);
-  const next = `\`arpanet2 rollback ${project} --dry-run\` prints the plan for a return to the previous release`;
-  return [
-    h("p", { class: "trail" }, h("a", { href: "/services" }, "Services"), " /"),
-    h("div", { class: "title" }, h("h1", {}, project)),
-    problemList(problems.filter((problem) => problem.items.some((item) => services.includes(item))).slice(0, 10)),
-    section(
-      "History",
-      list ? releaseTable(list, services, model) : empty(error ? `The history is not available: ${error.message}.` : "Loading…"),
-      list && list.length > 1 && hint(next),
-    ),
-  ];
+function describeService({ name, change }, image, changes, model) {
+  const service = model.services.find((item) => item.name === name);
+  const text = change === "added" ? `added with image ${image}` : (change === "changed" && changes) || change;
+  return [service ? link(service) : name, `: ${text}`];
 }
 
 /**
  * @param {Release[]} releases
- * @param {Item[]} services The services that the project has now.
  * @param {Model} model
  * @returns {View}
  */
-function releaseTable(releases, services, model) {
-  const describe = (/** @type {ReleasedService} */ { name, change, revision }) => {
-    const service = services.find((item) => item.name === name);
-    const text = change === "added" ? `added with image ${revision.image}` : (change === "changed" && describeChanges(revision)) || change;
-    return change !== "unchanged" && h("p", { key: name }, service ? link(service) : name, `: ${text}`);
+export function releaseTable(releases, model) {
+  const describe = (/** @type {ReleasedService} */ service) => {
+    const { name, change, revision } = service;
+    const text = describeService(service, revision.image, describeRevision(revision), model);
+    return change !== "unchanged" && h("p", { key: name }, text, change !== "removed" && [" ", logOfRevision(name, revision)]);
   };
   return versionTable(["Release", "Name", "Changes"], releases, model, (release) => [release.name, release.services.map(describe)]);
 }
 
 /**
+ * @param {string} project
+ * @param {Release[]} releases
+ * @param {Model} model
+ * @returns {Child}
+ */
+export function failureTable(project, releases, model) {
+  /** @type {Status} */
+  const status = { level: "failure", label: "failed" };
+  const failures = releases.flatMap((release) => (release.failed_deploys ?? []).map((failure) => ({ ...failure, status })));
+  const ends = [...releases.map((release) => release.deployed_at), ...failures.map((failure) => failure.failed_at + 1)];
+  const toRow = (/** @type {FailedDeploy} */ { failed_at, node, cause, services }) => {
+    // A deploy can fail before it has a container. The start of its period then keeps the log of an earlier one away.
+    const since = Math.max(0, ...ends.filter((end) => end <= failed_at));
+    const log = logLink(logPath(project, { failed: "true", since: String(since), until: String(failed_at + 1) }));
+    const changes = services.map((service) =>
+      h("p", { key: service.name }, describeService(service, service.image, describeChanges(service.image, "", service.changes), model)),
+    );
+    return /** @type {[string, ...Children]} */ ([
+      `${failed_at} ${node}`,
+      time(1000 * failed_at),
+      badge(status),
+      nodeLink(node, model),
+      changes,
+      [cause, " ", log],
+    ]);
+  };
+  return failures.length > 0 && table(["Time", "State", "From node", "Changes", "Cause"], failures, toRow);
+}
+
+/**
+ * @param {string} service
  * @param {Revision[]} history
  * @param {Model} model
  * @returns {View}
  */
-export function revisionTable(history, model) {
+export function revisionTable(service, history, model) {
   const columns = ["Revision", "Image", "Image id", "Changes"];
-  return versionTable(columns, history, model, (revision) => [revision.image, mono(shortId(revision)), describeChanges(revision)]);
+  return versionTable(columns, history, model, (revision) => [
+    revision.image,
+    mono(shortId(revision)),
+    [describeRevision(revision), " ", logOfRevision(service, revision)],
+  ]);
 }
 
 /**
@@ -76,36 +108,42 @@ export function revisionTable(history, model) {
 function versionTable([noun, ...columns], versions, model, furtherCells) {
   /** @type {Status} */
   const status = { level: "ok", label: "current" };
-  const items = versions.map((version) => ({ version, status }));
-  return table([noun, "Deployed", "From node", ...columns], items, ({ version }) => {
+  const items = versions.map((version, index) => ({ version, next: versions[index - 1], status }));
+  return table([noun, "Deployed", "From node", ...columns], items, ({ version, next }) => {
     const { number, rollback_to, deployed_at } = version;
-    const node = model.nodeAt.get(version.node);
+    /** @type {Children} */
     const marks = [
-      version === versions[0] && status.label,
+      !next && status.label,
       rollback_to ? `rollback to ${rollback_to}` : "is_rollback" in version && "rollback",
       "has_failed" in version && "deploy failed",
+      next && ("rollback_to" in next || "is_rollback" in next) && "rejected",
     ];
     return [
       String(number),
       row([number, marks.map(tag)]),
       time(1000 * deployed_at),
-      node ? link(node) : version.node,
+      nodeLink(version.node, model),
       ...furtherCells(version),
     ];
   });
 }
 
+/** @type {(revision: Revision) => string} */
+const describeRevision = (revision) => describeChanges(revision.image, shortId(revision), revision.changes);
+
 /**
- * @param {Revision} revision
+ * @param {string} image
+ * @param {string} imageId Empty if it is unknown.
+ * @param {Changes} [changes]
  * @returns {string}
  */
-function describeChanges(revision) {
-  const { earlier_image, variables, files, settings, omitted } = revision.changes ?? {};
+function describeChanges(image, imageId, changes) {
+  const { earlier_image, variables, files, settings, omitted } = changes ?? {};
   /** @type {(noun: string, names?: string[]) => string | undefined} */
   const list = (noun, names) => names && `${noun}${names.length > 1 ? "s" : ""} ${names.join(", ")}`;
-  const image = earlier_image === revision.image ? `(${shortId(revision)})` : `→ ${revision.image}`;
+  const later = earlier_image === image ? `(${imageId || "new content"})` : `→ ${image}`;
   const parts = [
-    earlier_image && `image ${earlier_image} ${image}`,
+    earlier_image && `image ${earlier_image} ${later}`,
     list("variable", variables),
     list("file", files),
     list("setting", settings),

@@ -1,13 +1,14 @@
 // The lists, and the results of a search in all of them.
 
 import { h } from "../dom.js";
-import { count, duration, integer, size, time } from "../format.js";
-import { statusOfInstance } from "../model.js";
-import { path, withQuery } from "../routes.js";
-import { badge, empty, icon, link, load, mono, muted, row, section, table, withCode } from "../widgets.js";
+import { ago, count, integer, size, time } from "../format.js";
+import { worstFirst } from "../projects.js";
+import { path, servicePath, withQuery } from "../routes.js";
+import { badge, empty, icon, link, load, longText, mono, muted, row, section, serviceLink, table, tag, withCode } from "../widgets.js";
 
 /** @import { Child, Children, View } from "../dom.js" */
-/** @import { Backups, Container, Model, Network, Node, Port, Service, Url } from "../model.js" */
+/** @import { Backups, Container, Level, Model, Network, Node, Port, Service, Url } from "../model.js" */
+/** @import { Project } from "../projects.js" */
 /** @import { Matches } from "../search.js" */
 /** @typedef {keyof Matches} ListName */
 
@@ -15,6 +16,7 @@ const MAX_NAMES = 6;
 
 /** @type {Record<ListName, { title: string, ifEmpty: string }>} */
 export const LISTS = {
+  projects: { title: "Projects", ifEmpty: "No project runs. `docker --context arpanet2 compose up -d` deploys one." },
   nodes: { title: "Nodes", ifEmpty: "The cluster has no nodes." },
   containers: {
     title: "Containers",
@@ -57,7 +59,7 @@ export function listView(name, model, matches, query) {
  */
 export function searchView(model, matches, query) {
   /** @type {ListName[]} */
-  const shortListsFirst = ["services", "urls", "backups", "networks", "ingress", "nodes", "containers"];
+  const shortListsFirst = ["projects", "services", "urls", "backups", "networks", "ingress", "nodes", "containers"];
   const found = shortListsFirst.filter((name) => matches[name].length > 0);
   return [
     h("div", { class: "title" }, h("h1", {}, query ? `Results for “${query}”` : "Everything")),
@@ -75,6 +77,8 @@ export function searchView(model, matches, query) {
  */
 function listTable(name, model, matches) {
   switch (name) {
+    case "projects":
+      return projectTable(matches.projects);
     case "nodes":
       return nodeTable(matches.nodes);
     case "containers":
@@ -95,6 +99,24 @@ function listTable(name, model, matches) {
 /** @type {(names: Children) => Child} */
 const firstOf = (names) => row(names.length > MAX_NAMES ? [...names.slice(0, MAX_NAMES), muted(`+${names.length - MAX_NAMES}`)] : names);
 
+/** @type {(level: Level, text: string, href: string, title: string) => View} */
+const marked = (level, text, href, title) => h("a", { class: "instance", href, title }, icon(level), text);
+
+/** @type {(projects: Project[]) => View} */
+export const projectTable = (projects) =>
+  table(["Project", "State", "Services", "URLs", "Deployed"], projects, (project) => {
+    const services = project.services.toSorted(worstFirst);
+    const deployedAt = Math.max(...services.map((service) => service.application?.history?.[0].deployed_at ?? 0));
+    return [
+      project.name,
+      link(project),
+      badge(project.status),
+      firstOf(services.map(({ name, href, status }) => marked(status.level, name.slice(project.name.length + 1), href, status.label))),
+      firstOf(project.urls.map((url) => longText(url.name))),
+      deployedAt > 0 && ago(deployedAt),
+    ];
+  });
+
 /** @type {(nodes: Node[]) => View} */
 const nodeTable = (nodes) =>
   table(["Node", "State", "Address", "Role", "Host", "Containers", "Load"], nodes, (node) => [
@@ -111,7 +133,7 @@ const nodeTable = (nodes) =>
 /** @type {(containers: Container[]) => View} */
 export const containerTable = (containers) =>
   table(["Container", "State", "Node", "Addresses", "Networks", "Service", "Image"], containers, (container) => {
-    const { addresses, service, image, program } = container.shown;
+    const { addresses, image, program } = container.shown;
     return [
       container.href,
       link(container),
@@ -119,14 +141,14 @@ export const containerTable = (containers) =>
       link(container.node),
       row(addresses.map(({ ip }) => mono(ip))),
       row(container.networks.map(link)),
-      service && h("a", { href: path("services", service) }, service),
+      container.service && serviceLink(container.service),
       muted(image ?? program),
     ];
   });
 
 /** @type {(services: Service[], model: Model) => View} */
-const serviceTable = (services, model) =>
-  table(["Service", "State", "Instances", "Ports", "Nodes"], services, (service) => {
+export const serviceTable = (services, model) =>
+  table(["Service", "State", "Instances", "Name in DNS", "Ports", "Nodes"], services, (service) => {
     const { providers, application } = service;
     const passing = providers.filter((it) => it.status.level === "ok").length;
     const existing = (application?.containers ?? []).filter((it) => it.cause !== "missing");
@@ -134,11 +156,12 @@ const serviceTable = (services, model) =>
     const nodes = [...new Set([...providers.flatMap((it) => it.node ?? []), ...ofContainers])];
     return [
       service.name,
-      [link(service), service.isBuiltIn && h("span", { class: "tag" }, "built in")],
+      [link(service), tag(service.isBuiltIn && "built in")],
       badge(service.status),
       application && (providers.length === 0 || application.running < application.expected)
         ? `${application.running} of ${application.expected} running`
         : `${passing} of ${providers.length} passing`,
+      firstOf(service.aliases.map(mono)),
       firstOf([...new Set(providers.map((it) => it.instance.port))].filter(Boolean).map(mono)),
       firstOf(nodes.sort((a, b) => a.order.localeCompare(b.order)).map(link)),
     ];
@@ -158,18 +181,18 @@ const networkTable = (networks) =>
 /** @type {(ports: Port[], model: Model) => View} */
 const ingressTable = (ports, { details, nodeAt }) =>
   table(["Port", "State", "Service", "Instances", `Connections at ${details.node.name}`, "Path"], ports, (port) => {
-    const instances = port.instances.map(({ node, container, state }) => {
-      const { level, label } = statusOfInstance(state, false);
+    const instances = port.instances.map(({ node, container }, index) => {
+      const { level, label } = port.states[index];
       const text = level === "ok" ? container : `${container} (${label})`;
       const title = `${label}, on ${nodeAt.get(node)?.name ?? node}`;
-      return h("a", { class: "instance", href: path("containers", node, container), title }, icon(level), text);
+      return marked(level, text, path("containers", node, container), title);
     });
     const to = `${details.node.name}:${port.name.replace("/tcp", "")}`;
     return [
       port.name,
       mono(port.name),
       [badge(port.status), port.problems[0] && h("p", { class: "reason" }, port.problems[0].message)],
-      [port.service, port.prefers_local && h("span", { class: "tag" }, "prefers local")],
+      [port.service, tag(port.prefers_local && "prefers local")],
       firstOf(instances),
       typeof port.connections === "number" && integer(port.connections),
       h("a", { href: withQuery("/why", { from: "outside", to }) }, "Trace"),
@@ -177,27 +200,27 @@ const ingressTable = (ports, { details, nodeAt }) =>
   });
 
 /** @type {(urls: Url[]) => View} */
-const urlTable = (urls) =>
+export const urlTable = (urls) =>
   table(["URL", "State", "Service", "Certificate", "Path"], urls, ({ name, status, service, certificate, order_error }) => [
     name,
-    mono(name),
+    longText(name),
     [badge(status), order_error && h("p", { class: "reason" }, `The last order has failed, because ${order_error.message}.`)],
-    h("a", { href: path("services", service) }, service),
-    certificate && [`until ${time(certificate.expires * 1000)}`, certificate.is_own && h("span", { class: "tag" }, "own")],
+    serviceLink(service),
+    certificate && [`until ${time(certificate.expires * 1000)}`, tag(certificate.is_own && "own")],
     h("a", { href: withQuery("/why", { from: "outside", to: name }) }, "Trace"),
   ]);
 
 /** @type {(services: Backups[], model: Model) => View} */
-const backupTable = (services, { nodeAt }) =>
+export const backupTable = (services, { nodeAt }) =>
   table(["Service", "State", "Schedule", "Latest", "Size", "Stored"], services, (service) => {
     const [latest, error] = [service.backups[0], service.damage ?? service.failure];
     const node = nodeAt.get(latest?.node ?? "");
     return [
       service.name,
-      h("a", { href: path("services", service.name.replace(/@.*/, "")) }, service.name),
+      h("a", { href: servicePath(service.name.replace(/@.*/, "")) }, service.name),
       [badge(service.status), error && h("p", { class: "reason" }, `The cause: ${error.message}.`)],
-      service.schedule,
-      latest && `${duration(Math.max(0, Date.now() / 1000 - latest.time))} ago`,
+      service.schedule?.replace(/\d:\d\d$/, "$& UTC"),
+      latest && ago(latest.time),
       latest && size(latest.bytes),
       latest && [`${count(service.count, "backup")}, the latest `, node ? ["on ", link(node)] : "outside"],
     ];

@@ -1,9 +1,11 @@
-// The first screen: whether everything is well, what is wrong, and the map.
+// The first screen: whether everything is well, what is wrong, the projects and the map.
 
 import { h } from "../dom.js";
 import { count, integer } from "../format.js";
+import { worstFirst } from "../projects.js";
 import { here, parameter } from "../routes.js";
 import { icon, problemList, section } from "../widgets.js";
+import { projectTable } from "./lists.js";
 import { mapSection } from "./map.js";
 
 /** @import { Child, Children, View } from "../dom.js" */
@@ -12,6 +14,7 @@ import { mapSection } from "./map.js";
 
 const FIRST_PROBLEMS = 5;
 const MAX_PROBLEMS = 500;
+const FIRST_PROJECTS = 8;
 
 /**
  * @param {Model} model
@@ -26,6 +29,7 @@ export function overview(model, all, isLive) {
   return [
     h("div", { key: "verdict", class: "verdict" }, icon(level), h("div", {}, h("h1", { "aria-live": "polite" }, label), totals(model))),
     shortened("problems", problems),
+    model.projects.length > 0 && projectSection(model),
     mapSection(model),
     notes.length > 0 && section("Notes", shortened("notes", notes)),
   ];
@@ -41,6 +45,10 @@ function verdict(model, problems, isLive) {
   if (!isLive) return { level: "unknown", label: "The state is unknown" };
   if (problems.length > 0)
     return { level: problems[0].level === "failure" ? "failure" : "warning", label: count(problems.length, "problem") };
+  // A deploy is no problem, but its result is still open.
+  const [worst] = model.services.filter((service) => !service.isBuiltIn).sort(worstFirst);
+  if (worst && !["ok", "off"].includes(worst.status.level))
+    return { level: worst.status.level, label: `${worst.name}: ${worst.status.label}` };
   return model.hasLinks ? { level: "ok", label: "Everything is well" } : { level: "pending", label: "Checking the links…" };
 }
 
@@ -64,9 +72,19 @@ function totals({ nodes, containers, services }) {
       services.filter((it) => !it.isBuiltIn && it.status.level !== "off"),
       "service",
       "available",
-      (it) => it.status.level === "ok" || it.status.level === "warning",
+      (it) => it.isAvailable,
     ),
   );
+}
+
+/**
+ * @param {Model} model
+ * @returns {View}
+ */
+function projectSection({ projects }) {
+  if (projects.length <= FIRST_PROJECTS) return section("Projects", projectTable(projects));
+  const all = h("p", { class: "more" }, h("a", { href: "/projects" }, `Show all ${integer(projects.length)} projects`));
+  return section("Projects", projectTable(projects.toSorted(worstFirst).slice(0, FIRST_PROJECTS)), all);
 }
 
 /**

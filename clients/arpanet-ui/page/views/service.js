@@ -3,7 +3,7 @@
 import { h } from "../dom.js";
 import { byOrder, sortKey } from "../format.js";
 import { statusOfServing } from "../model.js";
-import { path, withQuery } from "../routes.js";
+import { logPath, path, withQuery } from "../routes.js";
 import { badge, button, itemHeader, link, mono, row, section, table } from "../widgets.js";
 import { revisionTable } from "./history.js";
 
@@ -20,12 +20,13 @@ import { revisionTable } from "./history.js";
 export function serviceView(service, model, problems) {
   const providers = service.providers.map((it) => ({ ...it, order: it.container?.order ?? sortKey(it.instance.id) })).sort(byOrder);
   const instances = table(
-    ["Address", "State", "Container", "Network", "Node", "Tags"],
+    ["Address", "State", "Name in DNS", "Container", "Network", "Node", "Tags"],
     providers,
     ({ instance, status, container, node }) => [
       instance.id,
       mono(instance.port ? `${instance.ip}:${instance.port}` : instance.ip),
       [badge(status), status.level === "failure" && container?.health?.why && h("p", { class: "reason" }, container.health.why)],
+      instance.service !== service.name && mono(instance.service),
       container && link(container),
       row(
         container?.networks
@@ -46,12 +47,13 @@ export function serviceView(service, model, problems) {
     return [`${address}/${name}`, container ? link(container) : name, state, node ? link(node) : address];
   });
   const progress = application?.deploy?.kind === "deploy" ? `, ${application.deploy.replaced} of ${application.deploy.total} replaced` : "";
-  const trace = providers.length > 0 && button(withQuery("/why", { to: service.name }), "Trace a connection");
-  const releases = application?.project && application.history && button(path("projects", application.project), "Project history");
+  const trace = providers.length > 0 && button(withQuery("/why", { to: providers[0].instance.service }), "Trace a connection");
+  const project = service.isBuiltIn ? undefined : application?.project;
+  const ofProject = project && [button(path("projects", project), "Project"), button(logPath(service.name, {}), "Log")];
   return [
-    itemHeader(["Services", "/services"], service, problems, releases, trace),
+    itemHeader(["Services", "/services"], service, problems, ofProject, trace),
     application && section(`${application.running} of ${application.expected} containers running${progress}`, containers),
     providers.length > 0 && section("Instances", instances),
-    application?.history && section("History", revisionTable(application.history, model)),
+    application?.history && section("History", revisionTable(service.name, application.history, model)),
   ];
 }

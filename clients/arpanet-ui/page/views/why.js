@@ -113,8 +113,8 @@ function senders({ containers, nodes }) {
 function receivers({ services, containers, nodes, ingress, details }) {
   /** @type {[string, string][]} */
   const all = [];
-  for (const { name, providers, isBuiltIn } of services.filter((it) => it.providers.length > 0)) {
-    const { port } = providers[0].instance;
+  for (const { providers, isBuiltIn } of services.filter((it) => it.providers.length > 0)) {
+    const { service: name, port } = providers[0].instance;
     if (!isBuiltIn) all.push([port ? `${name}:${port}` : name, "service"]);
   }
   for (const port of ingress) all.push([`${details.node.name}:${port.name.replace("/tcp", "")}`, `ingress of ${port.service}`]);

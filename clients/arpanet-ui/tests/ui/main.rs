@@ -3,5 +3,6 @@
 #![allow(clippy::unwrap_used)]
 
 mod page;
+mod projects;
 mod server;
 mod simulated_agent;

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::simulated_agent::{SimulatedAgent, container_events, release};
 
-fn open(nodes: usize) -> (SimulatedAgent, Browser) {
+pub(crate) fn open(nodes: usize) -> (SimulatedAgent, Browser) {
     let (agent, browser) = (SimulatedAgent::start(nodes), Browser::start());
     browser.open(&agent.url);
     browser.expect("h1", &["Everything is well"]);
@@ -61,7 +61,7 @@ fn a_service_of_compose_shows_its_running_and_expected_containers() {
     agent.send(json!({"type": "application", "removed": false, "service": service}));
     browser.click("nav a[href='/services']");
     browser.expect("tbody tr", &["shop/web degraded 1 of 2 running"]);
-    browser.click("a[href='/services/shop%2Fweb']");
+    browser.click("a[href='/services/shop/web']");
     browser.expect(
         "main",
         &[
@@ -95,8 +95,8 @@ fn a_service_shows_its_history_and_a_missing_replica_without_a_node() {
     agent.send(json!({"type": "application", "removed": false, "service": service}));
     browser.click("nav a[href='/services']");
     browser.expect("tbody tr", &["shop/web unavailable 0 of 1 running"]);
-    browser.expect_count("tr:has(a[href='/services/shop%2Fweb']) a", 1);
-    browser.click("a[href='/services/shop%2Fweb']");
+    browser.expect_count("tr:has(a[href='/services/shop/web']) a", 1);
+    browser.click("a[href='/services/shop/web']");
     browser.expect(
         "main",
         &[
@@ -119,23 +119,23 @@ fn a_service_leads_to_the_history_of_its_project_which_follows_a_rollback() {
     let service = json!({"name": "shop/web", "project": "shop", "running": 0, "expected": 0, "containers": [], "history": [revision]});
     agent.send(json!({"type": "application", "removed": false, "service": service}));
     browser.click("nav a[href='/services']");
-    browser.click("a[href='/services/shop%2Fweb']");
+    browser.click("a[href='/services/shop/web']");
     let changes = "image web:1 → web:2; variables <b>MODE</b>, URL; file /run/secrets/password";
     browser.expect("tbody", &["1 current deploy failed", changes]);
 
     browser.click("a[href='/projects/shop']");
     let row = format!(
-        "node2 <i>spring</i> shop/app: removed shop/web: {changes} shop/worker: added with image web:2"
+        "node2 <i>spring</i> shop/app: removed shop/web: {changes} Log shop/worker: added with image web:2"
     );
     browser.expect("tbody", &["1 current", &row]);
-    browser.expect_count("tbody a[href^='/services']", 1);
+    browser.expect_count("[data-column='Changes'] a[href^='/services']", 1);
 
     let mut rollback = release(3);
     rollback["rollback_to"] = 1.into();
     *agent.shared.releases.lock().unwrap() = vec![rollback, release(2), release(1)];
-    browser.expect("tbody", &["3 current rollback to 1"]);
-    browser.expect_count("tbody .tag", 2);
-    browser.visit("/projects/a%20b");
+    browser.expect("tbody", &["3 current rollback to 1", "2 rejected"]);
+    browser.expect_count("tbody .tag", 3);
+    browser.visit("/logs/a%20b");
     browser.expect("main", &["is not the name of a project"]);
 }
 
@@ -187,6 +187,7 @@ fn all_views_fit_a_phone_in_both_themes() {
     browser.devtools("Emulation.setDeviceMetricsOverride", phone);
     let lists = [
         "/",
+        "/projects",
         "/nodes",
         "/containers",
         "/services",
@@ -201,7 +202,7 @@ fn all_views_fit_a_phone_in_both_themes() {
         "/nodes/0.2",
         "/containers/0.1/app0-1",
         "/services/app0",
-        "/projects/shop",
+        "/logs/shop/web",
         "/networks/net0",
         "/services/%FF",
     ];

@@ -1,14 +1,18 @@
 //! What the server sends, and to whom.
 
 use reqwest::{Method, RequestBuilder, Response};
+use serde_json::json;
 
-use crate::simulated_agent::{SECRET, SimulatedAgent};
+use crate::simulated_agent::{CLIENT, SECRET, SimulatedAgent, release};
 
-const DATA_PATHS: [&str; 4] = [
+const DATA_PATHS: [&str; 7] = [
     "/api/feed",
     "/api/why?from=a&to=b",
     "/api/logs/0.1/web",
     "/api/releases/shop",
+    "/api/service-logs/shop",
+    "/api/requests/shop",
+    "/api/activity/shop",
 ];
 
 fn token(agent: &SimulatedAgent) -> &str {
@@ -56,6 +60,9 @@ fn only_its_own_requests_with_the_token_reach_the_agent() {
         ("/page/messages.d.ts", 404),
         ("/api/logs/0.1/..%2F..%2F..%2Ftokens%3F", 400),
         ("/api/releases/shop%2Fweb", 400),
+        ("/api/service-logs/..%2Ftokens", 400),
+        ("/api/service-logs/shop?since=yesterday", 400),
+        ("/api/requests/shop?status=bad", 400),
         ("/api/logs/..%2Ftokens%3F/web", 400),
     ] {
         assert_eq!(
@@ -105,6 +112,45 @@ fn the_feed_has_no_environment_arguments_or_records() {
         feed.contains("app0-1") && feed.contains("cmd:check …") && !feed.contains(SECRET),
         "{feed}"
     );
+}
+
+#[test]
+fn requests_have_no_client_and_failed_deploys_no_arguments_of_checks() {
+    let agent = SimulatedAgent::start(1);
+    let read = |path| {
+        let response = send(
+            &agent,
+            request(&agent, Method::GET, path).bearer_auth(token(&agent)),
+        );
+        agent.runtime.block_on(response.text()).unwrap()
+    };
+    agent.add_output("invoices");
+    let requests = read("/api/requests/shop");
+    assert!(
+        requests.contains("invoices") && !requests.contains(CLIENT),
+        "{requests}"
+    );
+    for (result, expected) in [
+        (
+            "fails its health check: cmd:curl -H 'Key: hunter2",
+            "check: cmd:curl …",
+        ),
+        (
+            "is not ready: its health check fails: http:/up?key=hunter2: status 500",
+            "http:/up …: status 500",
+        ),
+        ("fails its health check: http:/up?key=hunter2", "http:/up …"),
+    ] {
+        let (mut release, cause) = (release(1), format!("shop-web-1 {result}"));
+        release["failed_deploys"] =
+            json!([{"failed_at": 1, "node": "0.1", "cause": cause, "services": []}]);
+        *agent.shared.releases.lock().unwrap() = vec![release];
+        let releases = read("/api/releases/shop");
+        assert!(
+            releases.contains(expected) && !releases.contains(SECRET),
+            "{releases}"
+        );
+    }
 }
 
 #[test]

@@ -22,6 +22,8 @@ use tokio::sync::broadcast;
 pub(crate) const CONTAINERS_PER_NODE: usize = 25;
 /// The value of each environment variable, argument and record.
 pub(crate) const SECRET: &str = "hunter2";
+/// The address of the client of each request.
+pub(crate) const CLIENT: &str = "203.0.113.7";
 const NETWORKS: usize = 12;
 const SERVICES: usize = 240;
 
@@ -43,6 +45,8 @@ pub(crate) struct Shared {
     pub(crate) requests: Mutex<Vec<String>>,
     /// The history of each project.
     pub(crate) releases: Mutex<Vec<Value>>,
+    /// The responses that replace the generated ones, by their paths.
+    responses: Mutex<BTreeMap<String, String>>,
     /// Whether new requests get no response.
     pub(crate) hangs: AtomicBool,
 }
@@ -57,6 +61,7 @@ impl SimulatedAgent {
             applications: Mutex::default(),
             requests: Mutex::default(),
             releases: Mutex::new(vec![release(1)]),
+            responses: Mutex::default(),
             hangs: AtomicBool::new(false),
         });
         let url = runtime.block_on(async {
@@ -77,6 +82,42 @@ impl SimulatedAgent {
             runtime,
             _directory: directory,
         }
+    }
+
+    /// Sets the response for a path, with one line for each value.
+    pub(crate) fn respond_to(&self, path: &str, values: &[Value]) {
+        let lines = values.iter().map(|value| format!("{value}\n")).collect();
+        self.shared
+            .responses
+            .lock()
+            .unwrap()
+            .insert(path.to_owned(), lines);
+    }
+
+    /// Gives `shop/web` a log line and a request with this text, and the activity of an hour. One node is missing.
+    pub(crate) fn add_output(&self, text: &str) {
+        let time = "2027-01-01T00:00:00Z";
+        let gap = json!({"gap": {"node": "0.2", "message": "node2 is down", "is_expected": false}});
+        let line = json!({"replica": "shop-web-1", "node": "0.1", "stream": "stdout", "text": text, "time": time, "revision": 2});
+        self.respond_to(
+            "/v1/projects/shop/logs/web",
+            &[json!({"line": line}), gap.clone()],
+        );
+        let request = json!({
+            "time": time, "service": "shop/web", "node": "0.1", "client": CLIENT, "url": "http://shop.lan", "method": "GET", "host": "shop.lan",
+            "path": format!("/{}{text}", "a".repeat(200)), "status": 502, "duration_ms": 1.5,
+        });
+        self.respond_to(
+            "/v1/projects/shop/requests",
+            &[json!({"request": request}), gap],
+        );
+        let minute = |number: u64| json!({"start": 60 * number, "requests": number, "server_errors": if number == 30 { 2 } else { 0 }, "p95_ms": number});
+        let service =
+            json!({"service": "shop/web", "minutes": Vec::from_iter((0..60).map(minute))});
+        self.respond_to(
+            "/v1/activity",
+            &[json!({"services": [service], "gaps": []})],
+        );
     }
 
     pub(crate) fn send(&self, mut event: Value) {
@@ -153,7 +194,7 @@ pub(crate) fn container_events(number: usize, is_passing: bool) -> [Value; 3] {
             json!({"state": "failing", "why": "cmd:check: connection refused"}),
         ),
     };
-    let instance = json!({"id": format!("{node}:{name}"), "service": service, "node": node, "ip": ip, "port": 80, "tags": [], "health": health});
+    let instance = json!({"id": format!("{node}:{name}:{ip}"), "service": service, "node": node, "ip": ip, "port": 80, "tags": [], "health": health});
     [
         json!({"type": "container", "removed": false, "node": node, "container": container}),
         json!({"type": "health", "removed": false, "node": node, "container": name, "health": result}),
@@ -170,6 +211,9 @@ async fn respond(State(shared): State<Arc<Shared>>, request: Request) -> Respons
         .push(format!("{} {path}", request.method()));
     while shared.hangs.load(Ordering::Relaxed) {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    if let Some(body) = shared.responses.lock().unwrap().get(&path) {
+        return body.clone().into_response();
     }
     let nodes = || Vec::from_iter((0..shared.nodes).map(node));
     Json(match path.as_str() {
@@ -210,6 +254,9 @@ fn problems(shared: &Shared) -> Value {
     let applications = Value::from_iter(shared.applications.lock().unwrap().values().cloned());
     state.applications =
         Arc::new(serde_json::from_value(json!({"services": applications})).unwrap());
+    if let Some(backups) = shared.responses.lock().unwrap().get("/v1/backups") {
+        state.backups = serde_json::from_str(backups).unwrap();
+    }
     json!(state.problems())
 }
 
@@ -220,7 +267,13 @@ fn events(shared: &Shared) -> Response {
     let state = [json!({"type": "resync"}), record]
         .into_iter()
         .chain((0..shared.nodes).map(node));
-    let state = state.chain(containers).chain([json!({"type": "synced"})]);
+    let applications = shared.applications.lock().unwrap().clone().into_values();
+    let applications = applications
+        .map(|service| json!({"type": "application", "removed": false, "service": service}));
+    let state = state
+        .chain(containers)
+        .chain(applications)
+        .chain([json!({"type": "synced"})]);
     let changes = stream::unfold(shared.events.subscribe(), |mut receiver| async {
         Some((receiver.recv().await.ok()?, receiver))
     });

@@ -12,7 +12,7 @@ use crate::test_lab::{ProcessOutput, TestLab};
 
 /// A major version of Compose.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Compose {
+pub(crate) enum Compose {
     V2,
     V5,
 }
@@ -24,8 +24,8 @@ pub(crate) fn conda_program(name: &str) -> PathBuf {
 }
 
 #[derive(Debug)]
-pub(super) struct Project {
-    pub(super) lab: TestLab,
+pub(crate) struct Project {
+    pub(crate) lab: TestLab,
     directory: TempDir,
 }
 
@@ -36,7 +36,7 @@ impl Project {
     }
 
     /// Uses a running cluster. The project's directory is empty.
-    pub(super) fn with_cluster(compose: Compose, lab: TestLab) -> Self {
+    pub(crate) fn with_cluster(compose: Compose, lab: TestLab) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let packages = prerequisites::current_docker().unwrap();
         let packaged = packages.join("usr/libexec/docker/cli-plugins");
@@ -53,12 +53,12 @@ impl Project {
         Self { lab, directory }
     }
 
-    pub(super) fn path(&self, file: &str) -> PathBuf {
+    pub(crate) fn path(&self, file: &str) -> PathBuf {
         self.directory.path().join(file)
     }
 
     /// Runs a script in the project's directory, with `DOCKER_HOST` set to the endpoint of the host.
-    pub(super) fn try_run(&self, host: &str, script: &str) -> ProcessOutput {
+    pub(crate) fn try_run(&self, host: &str, script: &str) -> ProcessOutput {
         let directory = self.directory.path().display();
         let script = format!(
             "cd {directory}; export DOCKER_HOST={ENDPOINT} DOCKER_CONFIG={directory}/.docker; {script}"
@@ -68,7 +68,7 @@ impl Project {
     }
 
     #[track_caller]
-    pub(super) fn run(&self, host: &str, script: &str) -> String {
+    pub(crate) fn run(&self, host: &str, script: &str) -> String {
         let output = self.try_run(host, script);
         let (out, err) = (&output.out, &output.err);
         let log = || self.lab.log(host);

@@ -54,6 +54,34 @@ fn listens_on_loopback_and_explains_each_failure() {
     );
 }
 
+#[arpanet_live::needs(root)]
+#[test]
+fn another_host_gets_no_logs_and_no_requests() {
+    let lab = TestLab::start(2);
+    lab.arpanet2("node1", "boot 0.1 Apples");
+    lab.shell(
+        "node1",
+        &format!("{BINARY} ui --listen 192.168.8.120 >/run/ui.out 2>&1 &"),
+    );
+    wait_for_text("Ctrl-C", || lab.try_run("node1", "cat /run/ui.out").out);
+    let token = lab.shell("node1", "sed -n 's/.*#token=//p' /run/ui.out | head -1");
+    let is_refused = |host, path| {
+        let curl = format!("curl -sS -m 20 -H 'Authorization: Bearer {}'", token.trim());
+        let response = lab.shell(
+            host,
+            &format!("{curl} http://192.168.8.120:9521/api/{path}"),
+        );
+        response.contains("do not leave their host")
+    };
+    for path in ["logs/0.1/web", "service-logs/shop", "requests/shop"] {
+        assert!(
+            is_refused("node2", path) && !is_refused("node1", path),
+            "{path}"
+        );
+    }
+    assert!(!is_refused("node2", "releases/shop"));
+}
+
 #[arpanet_live::needs(root, browser)]
 #[test]
 fn the_demo_keeps_its_cluster_until_it_is_interrupted() {

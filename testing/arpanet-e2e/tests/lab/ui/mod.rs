@@ -2,6 +2,7 @@
 
 mod command;
 mod failures;
+mod projects;
 mod views;
 
 use std::path::Path;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use arpanet_client::problems::ProblemKind;
 use arpanet_core::discovery::{MemberState, ServiceSummary, summarize};
+use arpanet_core::job::{JobOutcome, JobStatus};
 use arpanet_core::task::spawn_boxed;
 use arpanet_core::{Cluster, Error, ErrorKind, ServiceName};
 use arpanet_problems::ClusterState;
@@ -40,7 +41,7 @@ const SERVICE_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// Shared by the API and the metrics address. A process runs one agent.
 static REPORTED_SERVICES: Mutex<ReportedServices> = Mutex::new(ReportedServices(BTreeMap::new()));
 
-type Labels = Vec<(&'static str, String)>;
+pub(super) type Labels = Vec<(&'static str, String)>;
 
 /// The last time at which each service was reported with an instance.
 struct ReportedServices(BTreeMap<ServiceName, Instant>);
@@ -177,6 +178,7 @@ pub(crate) async fn render(State(state): State<NodeParts>) -> Result<String, Api
         ConstCounter::new(relay.map_or(0, |relay| relay.forwarded_bytes())),
     );
     register_applications(&mut registry, &read_state(&state).await?);
+    super::service_metrics::register(&mut registry, &state).await;
     let mut text = String::new();
     encode(&mut text, &registry).map_err(|source| {
         Error::new(ErrorKind::Internal, "the metrics could not be encoded").with_source(source)
@@ -190,7 +192,7 @@ fn set_count(family: &Family<Labels, Gauge>, labels: &Labels, count: usize) {
 }
 
 /// The encoder does not escape values, and a name can come from any label of Compose.
-fn label_value(name: &str) -> String {
+pub(super) fn label_value(name: &str) -> String {
     name.replace(['"', '\\', '\n'], "_")
 }
 
@@ -265,6 +267,7 @@ fn register_applications(registry: &mut Registry, state: &ClusterState) {
         "The time of the latest backup, or 0 before the first one, by service",
         backup_times,
     );
+    register_jobs(registry, &state.jobs);
     registry.register(
         "degraded",
         "Whether arpanet2 status --check fails",
@@ -307,6 +310,44 @@ fn register_applications(registry: &mut Registry, state: &ClusterState) {
         "containers_expected",
         "Containers that should serve, by project and service",
         expected,
+    );
+}
+
+fn register_jobs(registry: &mut Registry, jobs: &[JobStatus]) {
+    let mut register = |name, help, value: fn(&JobStatus) -> u64| {
+        let family = Family::<Labels, Gauge>::default();
+        for job in jobs {
+            // Prometheus reserves the label `job` for its targets.
+            let labels = vec![
+                ("service", label_value(&job.service)),
+                ("name", label_value(&job.name)),
+            ];
+            (family.get_or_create(&labels)).set(value(job).try_into().unwrap_or(i64::MAX));
+        }
+        registry.register(name, help, family);
+    };
+    register(
+        "job_last_success_timestamp_seconds",
+        "The end of the last run of a job that has succeeded, or 0 before the first one, by service and name",
+        |job| job.last_success.unwrap_or_default(),
+    );
+    register(
+        "job_next_timestamp_seconds",
+        "The next scheduled time of a job, or 0 while its service is stopped, by service and name",
+        |job| job.next.unwrap_or_default(),
+    );
+    register(
+        "job_running",
+        "Whether a job has a run that has not ended, by service and name",
+        |job| job.running.is_some().into(),
+    );
+    register(
+        "job_failed",
+        "Whether a job has had a failed, timed-out, lost or missed run since its last success, by service and name",
+        |job| {
+            let has_failed = (job.last.iter()).any(|run| run.outcome != JobOutcome::Succeeded);
+            (has_failed || job.missed.iter().any(|missed| missed.is_open)).into()
+        },
     );
 }
 

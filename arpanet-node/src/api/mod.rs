@@ -11,6 +11,7 @@ pub(crate) mod metrics;
 mod openapi;
 mod responses;
 mod routes;
+mod service_metrics;
 mod socket;
 
 use std::sync::Arc;

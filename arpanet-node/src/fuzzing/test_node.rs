@@ -80,6 +80,7 @@ impl SimulatedNode {
             https: Arc::default(),
             backups: Arc::default(),
             recent_links: Default::default(),
+            recent_usage: Default::default(),
             cluster,
             descriptors: DescriptorStore::default(),
             dns: Arc::new(dns),

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use arpanet_client::https::HttpsStatus;
 use arpanet_core::cluster::{ClusterBuilder, SubsystemContext};
+use arpanet_core::deployment::HttpRequest;
 use arpanet_core::relocation::{MoveGoal, MoveRequest, MoveState};
 use arpanet_core::task::JoinSetExt;
 use arpanet_core::{Deployments, Error, ErrorKind, NodeAddr, Result};
@@ -117,6 +118,14 @@ impl Services for NodeDeployments {
             }
             Ok(())
         })
+    }
+
+    fn store_requests(&self, requests: Vec<HttpRequest>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.endpoint().await?.store_requests(requests).await })
+    }
+
+    fn failing_urls(&self) -> BoxFuture<'_, Result<BTreeSet<String>>> {
+        Box::pin(async move { self.endpoint().await?.failing_urls().await })
     }
 
     fn wait_for_proxy(&self) -> BoxFuture<'_, Result<()>> {

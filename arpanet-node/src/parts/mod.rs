@@ -19,7 +19,7 @@ use arpanet_core::addr::{BACKUPS_PORT, CALL_PORT, DOCKER_ENDPOINT_PORT, SECRETS_
 use arpanet_core::cluster::{ClusterBuilder, Subsystem};
 use arpanet_core::{Cluster, DatagramTransport, Discovery, Overlay, Prober, Result, Runtime};
 use arpanet_docker::DockerRuntime;
-use arpanet_endpoint::{Endpoint, EndpointConfig};
+use arpanet_endpoint::{ContainerUsage, Endpoint, EndpointConfig};
 use arpanet_gossip::{GossipConfig, GossipDiscovery};
 use arpanet_join::{JoinAdmission, JoinConfig, NodeIdentity};
 use arpanet_process::ProcessRuntime;
@@ -93,6 +93,7 @@ pub(crate) struct NodeParts {
     pub(crate) https: Arc<HttpsSubsystem>,
     pub(crate) backups: Arc<BackupsSubsystem>,
     pub(crate) recent_links: Recent<Vec<NodeLinks>>,
+    pub(crate) recent_usage: Recent<Vec<ContainerUsage>>,
     pub(crate) process_runtime: Option<ProcessRuntime>,
     pub(crate) is_embedded: bool,
 }
@@ -182,12 +183,19 @@ impl NodeParts {
                 Arc::clone(&dns),
                 Arc::clone(&host_network),
             ));
+            let mut config = EndpointConfig::new(
+                &docker.engine.socket,
+                paths.container_docker_socket(),
+                paths.state_dir(),
+            );
+            if let Some(days) = docker.kept_logs_days {
+                config.kept_logs_time = std::time::Duration::from_hours(24) * days;
+            }
+            if let Some(mebibytes) = docker.kept_logs_mib {
+                config.kept_logs_bytes = u64::from(mebibytes) << 20;
+            }
             let subsystem = EndpointSubsystem::new(
-                EndpointConfig::new(
-                    &docker.engine.socket,
-                    paths.container_docker_socket(),
-                    paths.state_dir(),
-                ),
+                config,
                 paths,
                 operator_state.is_docker_hidden.subscribe(),
                 tls_port(DOCKER_ENDPOINT_PORT),
@@ -240,6 +248,7 @@ impl NodeParts {
             https,
             backups,
             recent_links: Recent::default(),
+            recent_usage: Recent::default(),
             process_runtime,
             is_embedded: !settings.is_agent,
         })

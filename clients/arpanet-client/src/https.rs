@@ -70,6 +70,9 @@ pub struct UrlStatus {
     /// Whether the proxy refuses its requests, because this node lacks its directives for Caddy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_directives: bool,
+    /// Whether its responses have mostly had a status from 500 to 599 for a minute, although its service runs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_server_errors: bool,
 }
 
 impl From<ServiceUrl> for UrlStatus {
@@ -80,6 +83,7 @@ impl From<ServiceUrl> for UrlStatus {
             order_error: None,
             next_order: None,
             lacks_directives: false,
+            has_server_errors: false,
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use arpanet_core::application::ServiceUrl;
 use arpanet_core::cluster::{CallStream, CallTransport};
+use arpanet_core::deployment::HttpRequest;
 use arpanet_core::relocation::{MoveEvent, MoveRequest, VolumeImport};
 use arpanet_core::why::TraceStep;
 use arpanet_core::{Cluster, Deployments, NodeAddr, Result};
@@ -24,11 +25,13 @@ use crate::api::{self, DockerApi};
 use crate::data::{DataAccess, export};
 use crate::deployments;
 use crate::deployments::ServiceApi;
+use crate::deployments::activity::{self, ContainerUsage};
 use crate::images::ImageCatalog;
 use crate::inventory::{Inventories, applications};
 use crate::model::Access;
 use crate::peers;
 use crate::services::relocation::moves;
+use crate::services::requests::{self, RequestCounts};
 use crate::services::{Services, urls};
 use crate::transport::{
     ClientConnection, EndpointConfig, Engine, LocalHost, Parameters, Request, Route, Site, response,
@@ -247,6 +250,30 @@ impl Endpoint {
         Ok(urls::routes::wait_for_proxy(&self.api.services.site, &BTreeSet::new()).await?)
     }
 
+    /// Counts and keeps requests that the proxy on this node has served. It skips those that an earlier run of the node has kept.
+    #[doc(hidden)]
+    pub async fn store_requests(&self, requests: Vec<HttpRequest>) -> Result<()> {
+        Ok(requests::add(&self.api.services, requests).await?)
+    }
+
+    /// Returns the URLs whose responses have mostly been server errors for a minute, if this node has served such responses.
+    #[doc(hidden)]
+    pub async fn failing_urls(&self) -> Result<BTreeSet<String>> {
+        Ok(requests::failing_urls(&self.api.services).await?)
+    }
+
+    /// Returns the requests that this node has counted since its start, by service.
+    #[doc(hidden)]
+    pub async fn request_totals(&self) -> Result<BTreeMap<String, RequestCounts>> {
+        Ok(requests::totals(&self.api.services).await?)
+    }
+
+    /// Measures the running containers of this node's services, for up to 3 s.
+    #[doc(hidden)]
+    pub async fn container_usage(&self) -> Vec<ContainerUsage> {
+        activity::measure_here(&self.api.services).await
+    }
+
     /// Watches the nodes and names of containers that DNS must not return. The channel closes when the endpoint stops.
     ///
     /// These are the duplicates of established containers with data, and the containers that clients have removed while they were
@@ -268,6 +295,9 @@ impl Endpoint {
     /// Ends all connections, and waits for all tasks. Containers keep running. A second call does nothing.
     pub async fn stop(&self) {
         let site = &self.api.services.site;
+        if !site.stopped.is_cancelled() {
+            deployments::jobs::leave(&self.api.services).await;
+        }
         site.stopped.cancel();
         site.tasks.close();
         site.tasks.wait().await;

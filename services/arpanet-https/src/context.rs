@@ -1,11 +1,13 @@
 //! What the calls and the background tasks of one node share, and their view of the cluster.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::application::Applications;
 use arpanet_core::conventions::PROXY_SERVICE;
+use arpanet_core::deployment::HttpRequest;
 use arpanet_core::{Cluster, ContainerName, Deployments, NodeAddr, Result};
 use arpanet_secrets::Secrets;
 use futures_util::future::BoxFuture;
@@ -25,6 +27,12 @@ pub trait Services: fmt::Debug + Send + Sync {
 
     /// Moves a container to a node, and returns when it serves there.
     fn move_container(&self, name: String, node: NodeAddr) -> BoxFuture<'_, Result<()>>;
+
+    /// Counts and keeps requests that a replica on this node has served. It fails only while the node starts or stops.
+    fn store_requests(&self, requests: Vec<HttpRequest>) -> BoxFuture<'_, Result<()>>;
+
+    /// Returns the URLs whose responses have mostly been server errors for a minute, if this node has served such responses.
+    fn failing_urls(&self) -> BoxFuture<'_, Result<BTreeSet<String>>>;
 
     /// Returns when the replicas of the proxy on all reachable nodes have the present certificates and settings.
     fn wait_for_proxy(&self) -> BoxFuture<'_, Result<()>>;

@@ -50,6 +50,8 @@ impl Https {
             proxy::run(context()),
             replicas::run(context(), &self.loads),
             crate::caddy::sticky::run(context()),
+            crate::caddy::collector::run(context()),
+            crate::server_errors::run(context()),
             issuance::run(context())
         );
     }

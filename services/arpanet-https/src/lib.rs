@@ -17,6 +17,7 @@ mod preparation;
 mod proxy;
 mod reachability;
 mod schedule;
+mod server_errors;
 mod settings;
 mod state;
 mod status;

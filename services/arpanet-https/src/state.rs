@@ -1,6 +1,6 @@
 //! What HTTPS keeps among the cluster's secrets, and which certificate a host name gets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -35,6 +35,8 @@ pub(crate) const DIRECTIVES: &str = "https/directives/";
 /// Followed by the node whose replicas lack their configuration, or by [`SERVICE_ERROR`].
 pub(crate) const ERRORS: &str = "https/errors/";
 pub(crate) const SERVICE_ERROR: &str = "service";
+/// Followed by the node that sees these URLs respond mostly with server errors.
+pub(crate) const FAILING_URLS: &str = "https/failing-urls/";
 
 /// An issuer would probably repeat a certificate that Caddy has refused, so the next order waits this long.
 const PAUSE_AFTER_REFUSAL: u64 = 2 * 24 * 60 * 60;
@@ -93,6 +95,7 @@ pub(crate) struct State {
     #[debug(skip)]
     pub(crate) directives: BTreeMap<String, Arc<RawValue>>,
     pub(crate) errors: BTreeMap<String, HttpsError>,
+    pub(crate) failing_urls: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl State {
@@ -117,6 +120,7 @@ impl State {
             refusals,
             directives: secrets.list_shared(DIRECTIVES),
             errors: secrets.list(ERRORS),
+            failing_urls: secrets.list(FAILING_URLS),
         }
     }
 

@@ -42,8 +42,22 @@ pub(crate) fn describe(
 ) -> HttpsStatus {
     let secure = urls.iter().filter(|url| url.is_secure());
     let hosts = BTreeSet::from_iter(secure.map(|url| url.host.as_str()));
+    // A node that is down cannot clear its error.
+    let is_current = |source: &str| {
+        !urls.is_empty()
+            && source
+                .parse()
+                .map_or(true, |node| live_nodes.contains(&node))
+    };
+    let failing = state
+        .failing_urls
+        .iter()
+        .filter(|(node, _)| is_current(node));
+    let failing = BTreeSet::from_iter(failing.flat_map(|(_, urls)| urls));
     let describe_url = |url: &ServiceUrl| {
         let mut status = UrlStatus::from(url.clone());
+        // A service that does not run has its own problem, unless a command has stopped it.
+        status.has_server_errors = failing.contains(&url.url) && url.running > 0 && !url.is_paused;
         status.lacks_directives =
             (url.directives.iter()).any(|id| !state.directives.contains_key(id));
         if url.is_secure() {
@@ -60,13 +74,6 @@ pub(crate) fn describe(
             status.next_order = Some(failed.next_order().max(now));
         }
         status
-    };
-    // A node that is down cannot clear its error.
-    let is_current = |source: &str| {
-        !urls.is_empty()
-            && source
-                .parse()
-                .map_or(true, |node| live_nodes.contains(&node))
     };
     let errors = state.errors.iter().filter(|(source, _)| is_current(source));
     let mut status = HttpsStatus::default();

@@ -80,6 +80,19 @@ pub(super) fn of_closed_ports(state: &ClusterState) -> Vec<Problem> {
     }))
 }
 
+pub(super) fn of_server_errors(state: &ClusterState) -> Vec<Problem> {
+    let failing = state.https.urls.iter().filter(|url| url.has_server_errors);
+    Vec::from_iter(failing.map(|UrlStatus { route, .. }| {
+        let (url, service) = (&route.url, &route.service);
+        let message = format!("most responses of {url} are server errors");
+        let hint = format!(
+            "`arpanet2 logs {service} --requests --status 5xx --tail 20` lists them, and `arpanet2 logs {service} --since 5m` prints the output of the service"
+        );
+        Problem::new(ProblemKind::ServerErrors, Failure, message, hint)
+            .about([Subject::new("url", url), Subject::new("service", service)])
+    }))
+}
+
 pub(super) fn of_routes(state: &ClusterState) -> Vec<Problem> {
     let failure = |message, hint: &str| Problem::new(ProblemKind::Url, Failure, message, hint);
     let errors = state.https.proxy_errors.iter();

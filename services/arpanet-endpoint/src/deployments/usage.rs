@@ -106,7 +106,7 @@ async fn measure_one(engine: &Engine, known: &ContainerSummary) -> Option<Replic
 }
 
 /// The engine reports two samples of the container's time, and of the time of all processors together.
-fn millicpus(stats: &Value) -> u32 {
+pub(super) fn millicpus(stats: &Value) -> u32 {
     let growth = |pointer: &str| {
         let read = |sample: &str| {
             stats[sample]
@@ -122,7 +122,7 @@ fn millicpus(stats: &Value) -> u32 {
     share.unwrap_or_default().try_into().unwrap_or(u32::MAX)
 }
 
-fn memory_bytes(stats: &Value) -> u64 {
+pub(super) fn memory_bytes(stats: &Value) -> u64 {
     let memory = &stats["memory_stats"];
     // The first name is that of cgroup v1.
     let mut cached = ["total_inactive_file", "inactive_file"].into_iter();

@@ -11,9 +11,9 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::ADMIN_ADDRESS;
 use super::named_route::NamedRoute;
 use super::routes::{Routes, escape, respond};
+use super::{ADMIN_ADDRESS, log};
 use crate::acme::AccountKey;
 use crate::certificate::Certificate;
 use crate::state::State;
@@ -46,6 +46,7 @@ const OTHER_SPELLINGS: [&str; 9] = [
 #[derive(Serialize)]
 struct Config {
     admin: Value,
+    logging: Value,
     apps: Apps,
 }
 
@@ -100,6 +101,7 @@ pub(super) fn with_certificates(
     };
     let mut config = Config {
         admin: json!({"listen": ADMIN_ADDRESS}),
+        logging: log::config(),
         apps: Apps { http, tls },
     };
     // Caddy applies `shutdown_delay` in a reload only if a listener ends. So each configuration has an unused one of its own.
@@ -133,6 +135,8 @@ fn server(state: &State, urls: &[ServiceUrl], is_secure: bool) -> Server {
         "listen": [format!(":{}", PROXY_PORTS[usize::from(is_secure)].number())],
         "protocols": ["h1", "h2c"],
         "automatic_https": {"disable": true},
+        "logs": {},
+        "errors": log::error_routes(),
         "listener_wrappers": [{"wrapper": "proxy_protocol", "allow": [format!("{RELAY_SOURCE}/32")], "fallback_policy": "skip"}],
     });
     if is_secure {

@@ -11,6 +11,7 @@ use arpanet_core::ingress::Upstream;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use super::shared_memory::DIRECTORY;
 use super::sticky;
 
 /// The interval of TCP's probes, which end the requests to a dead host.
@@ -51,7 +52,7 @@ fn with_reuse(url: &ServiceUrl) -> Value {
 /// Returns the route for a request whose cookie has the number of a replica that still serves.
 fn to_own_replica(url: &ServiceUrl, cookie_name: &str) -> Value {
     let cookie = format!("{{http.request.cookie.{cookie_name}}}");
-    let has_file = |name: String| json!({"vars_regexp": {&cookie: {"pattern": "^[0-9]+$"}}, "file": {"root": sticky::DIRECTORY, "try_files": [name]}});
+    let has_file = |name: String| json!({"vars_regexp": {&cookie: {"pattern": "^[0-9]+$"}}, "file": {"root": DIRECTORY, "try_files": [name]}});
     // A replica that leaves serves the scripts of its last pages, but no further page.
     let mut is_leaving = has_file(sticky::leaving_file(url.address, &cookie));
     is_leaving["not"] = json!([{"header": {"Accept": ["text/html*"]}}]);
@@ -76,7 +77,7 @@ fn to_new_replica(url: &ServiceUrl, cookie_name: &str) -> Value {
     let files = Vec::from_iter((0..sticky::SLOTS).map(|slot| sticky::slot_file(url.address, slot)));
     let ports = files
         .iter()
-        .map(|name| format!("{{file.{}/{name}}}", sticky::DIRECTORY));
+        .map(|name| format!("{{file.{DIRECTORY}/{name}}}"));
     let mut handler = reverse_proxy(url, ports);
     // The page that opens a session can be on another site.
     let scope = if url.is_secure() {
@@ -87,7 +88,7 @@ fn to_new_replica(url: &ServiceUrl, cookie_name: &str) -> Value {
     let cookie =
         format!("{cookie_name}={{http.reverse_proxy.upstream.port}}; Path=/; HttpOnly{scope}");
     handler["headers"]["response"] = json!({"add": {"Set-Cookie": [cookie]}});
-    json!({"match": [{"file": {"root": sticky::DIRECTORY, "try_files": [files.last()]}}], "handle": [handler]})
+    json!({"match": [{"file": {"root": DIRECTORY, "try_files": [files.last()]}}], "handle": [handler]})
 }
 
 /// Returns the handler that connects to one of these ports at the IP address of a URL.

@@ -1,13 +1,16 @@
 //! Everything that depends on Caddy: its container, its configuration, and how a running replica gets a new one.
 
 pub(crate) mod check;
+pub(crate) mod collector;
 pub(crate) mod config;
 pub(crate) mod directives;
 mod forwarding;
 mod listeners;
+mod log;
 mod named_route;
 pub(crate) mod replicas;
 mod routes;
+mod shared_memory;
 pub(crate) mod sticky;
 
 use arpanet_core::Error;

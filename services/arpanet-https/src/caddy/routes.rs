@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use arpanet_core::application::ServiceUrl;
 use serde_json::{Value, json};
 
-use super::forwarding;
 use super::named_route::NamedRoute;
+use super::{forwarding, log};
 use crate::state::State;
 use crate::wildcards::{above, is_wildcard};
 
@@ -56,20 +56,20 @@ impl Routes {
         let mut routes = Vec::new();
         for url in urls {
             if url.is_secure() == is_secure {
-                routes.push(route(matcher(url), self.handlers(state, url)));
+                routes.push(route_of(url, matcher(url), self.handlers(state, url)));
             } else if url.is_secure() {
                 // A CDN that has ended the client's TLS would follow the redirect for ever.
                 if state.settings.trusted_proxies.is_some() {
                     let mut matcher = matcher(url);
                     matcher["vars"] = json!({"trusted_proxy": ["true"]});
                     matcher["header"] = json!({"X-Forwarded-Proto": ["https"]});
-                    routes.push(route(matcher, self.handlers(state, url)));
+                    routes.push(route_of(url, matcher, self.handlers(state, url)));
                 }
                 let location =
                     json!({"Location": ["https://{http.request.host}{http.request.uri}"]});
                 let redirect =
                     json!({"handler": "static_response", "status_code": 308, "headers": location});
-                routes.push(route(matcher(url), vec![redirect]));
+                routes.push(route_of(url, matcher(url), vec![redirect]));
             }
         }
         routes
@@ -137,6 +137,12 @@ fn route(matcher: Value, handlers: Vec<Value>) -> Value {
     route
 }
 
+/// Returns a route whose requests count for a URL.
+fn route_of(url: &ServiceUrl, matcher: Value, mut handlers: Vec<Value>) -> Value {
+    handlers.insert(0, log::mark(url));
+    route(matcher, handlers)
+}
+
 fn not_found() -> Value {
     respond(404, "No service has this URL.\n")
 }
@@ -168,12 +174,16 @@ pub(super) mod tests {
         url
     }
 
-    /// Returns the host name, the pattern and the first handler of each route but the last one.
+    fn last_handler(route: &Value) -> &Value {
+        route["handle"].as_array().unwrap().last().unwrap()
+    }
+
+    /// Returns the host name, the pattern and the last handler of each route but the last one.
     fn describe(urls: &[ServiceUrl], is_secure: bool) -> Vec<String> {
         let mut list = Routes::new(&State::default(), urls, is_secure).list;
         list.pop();
         Vec::from_iter(list.iter().map(|route| {
-            let (matcher, handler) = (&route["match"][0], &route["handle"][0]);
+            let (matcher, handler) = (&route["match"][0], last_handler(route));
             let pattern = matcher["path_regexp"]["pattern"].as_str().unwrap_or("*");
             let result = handler
                 .get("status_code")
@@ -255,7 +265,7 @@ pub(super) mod tests {
                     hosts.is_some_and(|all| all.contains(&json!(url.host)))
                 };
                 let index = routes.iter().position(has_host).unwrap();
-                (handler, steps) = (&routes[index]["handle"][0], steps + index + 1);
+                (handler, steps) = (last_handler(&routes[index]), steps + index + 1);
             }
             assert!(
                 *handler == forwarding::to_service(url) && steps < 30,

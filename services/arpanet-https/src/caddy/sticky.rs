@@ -4,23 +4,20 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write};
 use std::net::SocketAddrV4;
-use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::ingress::{STICKY_GRACE, StickyUrl};
 use arpanet_core::{ContainerName, Error, ErrorKind, Result};
-use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, fstat, openat, openat2, renameat, unlinkat};
+use rustix::fs::{AtFlags, Mode, OFlags, openat, renameat, unlinkat};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::replicas::process_of;
+use super::shared_memory::{DIRECTORY, SharedMemory};
 use crate::context::Context;
 
-/// It is in memory, so a full disk does not affect it.
-pub(super) const DIRECTORY: &str = "/dev/shm";
 /// A new session takes the replica in a random slot. Most numbers of replicas divide this one.
 pub(super) const SLOTS: usize = 24;
 const PREFIX: &str = "arpanet-";
@@ -84,58 +81,33 @@ impl Replicas {
 /// [`DIRECTORY`] in one run of a replica of the proxy.
 #[derive(Debug)]
 struct Directory {
-    process: i32,
-    handle: OwnedFd,
+    memory: SharedMemory,
     files: Files,
 }
 
 impl Directory {
-    /// The container could have links to files of the host, so this module follows none.
-    fn open_handle(process: i32) -> io::Result<OwnedFd> {
-        let root = File::open(format!("/proc/{process}/root"))?;
-        let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Ok(openat2(
-            root,
-            DIRECTORY,
-            flags,
-            Mode::empty(),
-            ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
-        )?)
-    }
-
-    fn open(process: i32) -> io::Result<Self> {
-        let (handle, mut files) = (Self::open_handle(process)?, Files::new());
+    fn new(memory: SharedMemory) -> io::Result<Self> {
         // An earlier run of the agent has written these.
-        for entry in fs::read_dir(format!("/proc/self/fd/{}", handle.as_raw_fd()))? {
-            let name = entry?.file_name().to_string_lossy().into_owned();
-            files.extend(name.starts_with(PREFIX).then(|| (name, String::new())));
-        }
-        Ok(Self {
-            process,
-            handle,
-            files,
-        })
-    }
-
-    fn is_current(&self) -> bool {
-        let device = |handle: &OwnedFd| fstat(handle).ok().map(|status| status.st_dev);
-        Self::open_handle(self.process).is_ok_and(|now| device(&now) == device(&self.handle))
+        let names = memory.list(PREFIX)?.into_iter();
+        let files = names.map(|name| (name, String::new())).collect();
+        Ok(Self { memory, files })
     }
 
     /// Adds and replaces files before it removes any, so that each request finds a replica.
     fn write(&mut self, files: &Files) -> io::Result<()> {
         const TEMPORARY: &str = "temporary";
+        let handle = &self.memory.handle;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         for (name, content) in files
             .iter()
             .filter(|(name, it)| self.files.get(*name) != Some(it))
         {
-            let _ = unlinkat(&self.handle, TEMPORARY, AtFlags::empty());
-            let file = File::from(openat(&self.handle, TEMPORARY, flags, Mode::empty())?);
+            let _ = unlinkat(handle, TEMPORARY, AtFlags::empty());
+            let file = File::from(openat(handle, TEMPORARY, flags, Mode::empty())?);
             // With a user namespace, Caddy is not its owner.
             rustix::fs::fchmod(&file, Mode::from(0o444))?;
             (&file).write_all(content.as_bytes())?;
-            renameat(&self.handle, TEMPORARY, &self.handle, name)?;
+            renameat(handle, TEMPORARY, handle, name)?;
         }
         // Caddy uses the slots while the last one exists.
         for name in self
@@ -144,7 +116,7 @@ impl Directory {
             .rev()
             .filter(|name| !files.contains_key(*name))
         {
-            unlinkat(&self.handle, name, AtFlags::empty())?;
+            unlinkat(handle, name, AtFlags::empty())?;
         }
         self.files.clone_from(files);
         Ok(())
@@ -160,7 +132,8 @@ pub(crate) async fn run(context: Arc<Context>) {
         let mut urls = context.cluster.watch_sticky_urls();
         let files = replicas.update(&urls.borrow_and_update(), offset, Instant::now());
         let names = context.local_replicas();
-        directories.retain(|name, it: &mut Directory| names.contains(name) && it.is_current());
+        directories
+            .retain(|name, it: &mut Directory| names.contains(name) && it.memory.is_current());
         for name in names {
             if files.is_empty() && !directories.contains_key(&name) {
                 continue;
@@ -205,12 +178,7 @@ async fn write_to(
     };
     let mut directory = match known {
         Some(directory) => directory,
-        None => {
-            let container = context.cluster.runtime()?.inspect(name).await?;
-            let process = container.namespace.as_ref().and_then(process_of);
-            let process = process.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound));
-            process.and_then(Directory::open).map_err(failure)?
-        }
+        None => Directory::new(SharedMemory::open(context, name).await?).map_err(failure)?,
     };
     directory.write(files).map_err(failure)?;
     Ok(directory)

@@ -1,6 +1,6 @@
 //! Compares the cluster's proxy with the same Caddy as an ordinary service, whose Caddyfile a user has written.
 //!
-//! Both have a replica on each host, and forward to the same three containers. The client is on the first host.
+//! Both have a replica on each host, forward to the same three containers, and log each request. The client is on the first host.
 
 use std::path::Path;
 use std::time::Duration;
@@ -170,8 +170,10 @@ fn compare(
     rounds: u16,
 ) -> Outcome<Vec<Row>> {
     let names = further.iter().map(String::as_str).chain([MEASURED]);
-    let sites = names.map(|name| format!("{name} {{\n reverse_proxy web:8000\n}}\n"));
-    let caddyfile = format!("{{\n local_certs\n}}\n{}", String::from_iter(sites));
+    let sites = names.map(|name| format!("{name} {{\n log\n reverse_proxy web:8000\n}}\n"));
+    // One file for all sites is the cheapest log that a Caddyfile can have without filters.
+    let log = "log requests {\n include http.log.access\n output file /dev/shm/access.log {\n roll_size 4MiB\n roll_keep 8\n roll_uncompressed\n}\n}";
+    let caddyfile = format!("{{\n local_certs\n {log}\n}}\n{}", String::from_iter(sites));
     let labels =
         json!({"arpanet.ingress": format!("{OWN_PORT}:443"), "arpanet.ingress.prefer": "local"});
     let configs = json!([{"source": "sites", "target": "/etc/caddy/Caddyfile"}]);

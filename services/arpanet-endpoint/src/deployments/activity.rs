@@ -1,0 +1,150 @@
+//! Reports what services do at present: their requests, processor time and memory.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use arpanet_core::Result;
+use arpanet_core::deployment::{Activity, ActivityQuery, LogGap, ServiceActivity, ServiceSpec};
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use tokio::time::sleep;
+
+use super::requests::existing;
+use super::usage::{memory_bytes, millicpus};
+use super::{not_found, state};
+use crate::model::{AnyContainer, ContainerSummary, ServiceId};
+use crate::services::Services;
+use crate::services::requests::{self, Selection, seconds};
+use crate::transport::{Node, Request};
+
+/// Prometheus waits 10 s for all metrics.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
+const PARALLEL_SAMPLES: usize = 8;
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a running container of this node has used.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct ContainerUsage {
+    /// `PROJECT/SERVICE`.
+    pub service: String,
+    /// Its name.
+    pub container: String,
+    /// Its processor time since its start.
+    pub cpu_seconds: f64,
+    /// Its memory, without the cached files that the kernel can drop.
+    pub memory_bytes: u64,
+}
+
+/// A command counts for its service.
+fn service_of(known: &ContainerSummary) -> String {
+    let declared = ServiceId::declared(known.labels()).filter(|_| state::is_command(known));
+    declared.map_or_else(|| known.unit().to_string(), |service| service.to_string())
+}
+
+pub(super) async fn read(services: &Services, query: &ActivityQuery) -> Result<Activity> {
+    let project = query
+        .project
+        .as_deref()
+        .map(ServiceSpec::project_name)
+        .transpose()?;
+    let selection = Selection(project.iter().map(|name| format!("{name}/")).collect());
+    let (names, nodes) = (existing(services, &selection), services.site.nodes());
+    if let Some(project) = project.filter(|_| names.is_empty()) {
+        let message = format!("the project {project} does not exist");
+        return Err(not_found(message, "GET /v1/deployments lists the services"));
+    }
+    let measured = nodes.containers_with_nodes().filter(|(_, known)| {
+        query.usage && known.is_running && names.contains_key(&service_of(known))
+    });
+    let samples = join_all(Vec::from_iter(
+        measured.map(|(node, known)| sample(node, known)),
+    ));
+    // Without a URL, no node is missed.
+    let asked = nodes.select(|_| names.values().any(|has_url| *has_url));
+    let counts = requests::count(&asked, &selection, query.minutes);
+    let now = seconds(SystemTime::now());
+    let ((mut histories, gaps), samples) = tokio::join!(counts, samples);
+
+    let mut all = BTreeMap::new();
+    for (name, has_url) in names {
+        let (mut own, history) = (ServiceActivity::default(), histories.remove(&name));
+        if has_url {
+            let history = history.unwrap_or_default();
+            own.last_minute = Some(history.last_minute(now));
+            own.minutes.extend(
+                query
+                    .minutes
+                    .then(|| history.minutes(now))
+                    .into_iter()
+                    .flatten(),
+            );
+        }
+        own.service.clone_from(&name);
+        all.insert(name, own);
+    }
+    let mut activity = Activity::default();
+    activity.gaps = gaps;
+    for sample in samples.into_iter().flatten() {
+        match sample {
+            Ok((service, cpu, memory)) => {
+                if let Some(own) = all.get_mut(&service) {
+                    *own.millicpus.get_or_insert(0) += cpu;
+                    *own.memory_bytes.get_or_insert(0) += memory;
+                }
+            }
+            Err(gap) if activity.gaps.contains(&gap) => {}
+            Err(gap) => activity.gaps.push(gap),
+        }
+    }
+    activity.services = all.into_values().collect();
+    Ok(activity)
+}
+
+/// Returns the service of a container, its thousandths of a processor, and its memory. Returns `None` if it is gone.
+async fn sample(
+    node: &Node,
+    known: &ContainerSummary,
+) -> Option<Result<(String, u32, u64), LogGap>> {
+    let stats = match &node.engine {
+        Some(engine) => Some(engine.within(SAMPLE_TIMEOUT, engine.stats(&known.id)).await),
+        None => None,
+    };
+    match stats {
+        Some(Ok(stats)) => Some(Ok((
+            service_of(known),
+            millicpus(&stats),
+            memory_bytes(&stats),
+        ))),
+        Some(Err(error)) if error.is_not_found() || error.is_conflict() => None,
+        _ => Some(Err(crate::services::logs::missing_node(
+            node,
+            "the processor time and the memory",
+        ))),
+    }
+}
+
+/// Measures the running containers of this node's services. Those that the engine does not report in time are missing.
+pub(crate) async fn measure_here(services: &Services) -> Vec<ContainerUsage> {
+    let (engine, inventory) = (&services.site.local, services.site.inventory());
+    let measure = async |known: &ContainerSummary| {
+        let request = Request::get(format!("/containers/{}/stats", known.id));
+        let request = request.param("stream", false).param("one-shot", true);
+        let stats = engine.json(request).await.ok()?;
+        let nanoseconds = stats["cpu_stats"]["cpu_usage"]["total_usage"].as_f64()?;
+        Some(ContainerUsage {
+            service: service_of(known),
+            container: known.name.to_string(),
+            cpu_seconds: nanoseconds / 1e9,
+            memory_bytes: memory_bytes(&stats),
+        })
+    };
+    let names = existing(services, &Selection::default());
+    let running = inventory.containers.values();
+    let running =
+        running.filter(|known| known.is_running && names.contains_key(&service_of(known)));
+    let samples =
+        stream::iter(Vec::from_iter(running.map(measure))).buffer_unordered(PARALLEL_SAMPLES);
+    let samples: Vec<_> = samples.take_until(sleep(METRICS_TIMEOUT)).collect().await;
+    samples.into_iter().flatten().collect()
+}

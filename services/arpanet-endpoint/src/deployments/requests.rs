@@ -1,0 +1,310 @@
+//! Merges the requests of a service or a project from all nodes, in the order of time.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use arpanet_core::deployment::{HttpRequest, LogGap, RequestEvent, RequestSearch, ServiceSpec};
+use arpanet_core::{NodeAddr, Result};
+use futures_util::future::join_all;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use super::{invalid, not_found, stopped};
+use crate::model::DesiredStates;
+use crate::services::requests::reading::{ListRequests, Range, ReadRequests};
+use crate::services::requests::{self, Position, Selection, has_proxy, is_removed, nanoseconds};
+use crate::services::{Services, logs};
+use crate::transport::Node;
+
+/// The events that wait for a slow reader.
+const QUEUED_EVENTS: usize = 256;
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the names of the selected services that exist, with whether each has a URL.
+pub(super) fn existing(services: &Services, selection: &Selection) -> BTreeMap<String, bool> {
+    let applications = services.site.cluster.applications();
+    let states = selection.states(services).into_iter();
+    let desired = states.filter_map(|(name, state)| state.exists().then_some(name));
+    let running = applications.services.iter().map(|own| own.name.clone());
+    let mut all = BTreeMap::from_iter(desired.chain(running).map(|name| (name, false)));
+    all.extend((applications.urls.iter()).map(|url| (url.service.clone(), true)));
+    all.retain(|name, _| selection.has(name));
+    all
+}
+
+/// A name without a slash is that of a project, or else of a container with a URL outside of projects.
+fn select(services: &Services, name: &str) -> Result<Selection> {
+    let mut names = match name.contains('/') {
+        true => vec![name.to_owned(), name.to_lowercase()],
+        false => vec![format!("{}/", name.to_lowercase()), name.to_owned()],
+    };
+    names.dedup();
+    let mut candidates = names.into_iter().map(|name| Selection(vec![name]));
+    let found = candidates.find(|selection| !existing(services, selection).is_empty());
+    match found {
+        Some(selection) => Ok(selection),
+        None => {
+            match name.contains('/') {
+                true => drop(ServiceSpec::split_name(name)?),
+                false => drop(ServiceSpec::project_name(name)?),
+            }
+            let message = format!("no project or service has the name {name}");
+            Err(not_found(message, "GET /v1/deployments lists the services"))
+        }
+    }
+}
+
+pub(super) fn search(
+    services: Arc<Services>,
+    name: &str,
+    search: RequestSearch,
+) -> Result<BoxStream<'static, Result<RequestEvent>>> {
+    let (site, limit) = (Arc::clone(&services.site), RequestSearch::MAX_TAIL);
+    search
+        .grep
+        .as_deref()
+        .map(logs::lines::compile)
+        .transpose()?;
+    if search.tail > Some(limit) {
+        let message = format!("a tail can have at most {limit} requests");
+        return Err(invalid(message, "select a time instead"));
+    } else if search.until.is_some() && (search.follow || search.until < search.since) {
+        let message = "until needs a time after since, and excludes follow";
+        return Err(invalid(message, "omit until"));
+    } else if let Some(node) = search.node.filter(|node| !site.nodes().has(*node)) {
+        let message = format!("the cluster has no node {node}");
+        return Err(not_found(message, "arpanet2 nodes lists the nodes"));
+    }
+    let (events, mut receiver) = mpsc::channel(QUEUED_EVENTS);
+    let mut merge = Merge {
+        selection: select(&services, name)?,
+        services,
+        search,
+        events: events.clone(),
+        started: SystemTime::now(),
+        states: DesiredStates::new(),
+        sources: BTreeMap::new(),
+        complete_nodes: BTreeSet::new(),
+        missing_nodes: BTreeSet::new(),
+    };
+    site.spawn(async move {
+        tokio::select! {
+            () = merge.run() => {}
+            () = events.closed() => {}
+        }
+    });
+    // The caller must be able to tell the end of its node from that of the requests.
+    let end = async move { site.stopped.is_cancelled().then(|| Err(stopped())) };
+    let events = stream::poll_fn(move |context| receiver.poll_recv(context));
+    let end = end.map(stream::iter).flatten_stream();
+    Ok(events.map(Ok).chain(end).boxed())
+}
+
+/// The requests of one service on one node.
+struct Source {
+    unread: Range,
+    buffer: VecDeque<HttpRequest>,
+}
+
+/// A node and a service.
+type SourceId = (NodeAddr, String);
+
+struct Merge {
+    services: Arc<Services>,
+    selection: Selection,
+    search: RequestSearch,
+    events: mpsc::Sender<RequestEvent>,
+    started: SystemTime,
+    states: DesiredStates,
+    sources: BTreeMap<SourceId, Source>,
+    /// The nodes that have been listed since their last replica of the proxy has gone. They get no further requests.
+    complete_nodes: BTreeSet<NodeAddr>,
+    /// The nodes whose gap was reported, and that have not responded since.
+    missing_nodes: BTreeSet<NodeAddr>,
+}
+
+impl Merge {
+    async fn run(&mut self) {
+        let losses = self.list().await;
+        let first = match self.search.tail.take() {
+            Some(count) => self.send_tail(count).await,
+            None => self.search.since,
+        };
+        for (time, gap) in losses.into_iter().filter(|(time, _)| Some(*time) >= first) {
+            let time = humantime::format_rfc3339_seconds(time);
+            let message = format!("{gap} up to {time}, because it had no room for them");
+            self.send_gap(LogGap::new(gap.node, message, true)).await;
+        }
+        loop {
+            self.send_unread().await;
+            if !self.search.follow {
+                return;
+            }
+            sleep(FOLLOW_INTERVAL).await;
+            // A later owner of the name is another customer.
+            let states = self.selection.states(&self.services);
+            let is_over = |name: &String| is_removed(&states, name, nanoseconds(self.started));
+            if existing(&self.services, &self.selection)
+                .keys()
+                .all(is_over)
+            {
+                return;
+            }
+            self.list().await;
+        }
+    }
+
+    /// Extends the sources to the present ends of the nodes' files. Returns the times up to which nodes have lost requests.
+    async fn list(&mut self) -> Vec<(SystemTime, LogGap)> {
+        self.states = self.selection.states(&self.services);
+        let nodes = self.services.site.nodes().select(|node| {
+            node.takes_part()
+                && self.search.node.is_none_or(|only| only == node.address)
+                && (has_proxy(node) || !self.complete_nodes.contains(&node.address))
+        });
+        let list = |node| requests::ask(node, ListRequests::with(&self.selection));
+        let replies = join_all(Vec::from_iter(nodes.iter().map(list))).await;
+        let mut losses = Vec::new();
+        for (node, reply) in nodes.iter().zip(replies) {
+            let Some(extents) = self.check(node.address, reply).await else {
+                continue;
+            };
+            self.missing_nodes.remove(&node.address);
+            self.note_listing(node);
+            for (service, extent) in extents {
+                let message = format!("{} lacks requests of {service}", node.name);
+                let gap = LogGap::new(node.address, message, true);
+                losses.extend(extent.lost_until.map(|time| (time, gap)));
+                let source = self.sources.entry((node.address, service));
+                let source = source.or_insert_with(|| Source::new(&self.search));
+                source.unread.to = extent.end;
+            }
+        }
+        losses
+    }
+
+    /// A node stores the last requests of a replica after its end, so one that has had a replica during this search stays in it.
+    fn note_listing(&mut self, node: &Node) {
+        let has_source = self.sources.keys().any(|(own, _)| *own == node.address);
+        match has_proxy(node) || has_source {
+            true => self.complete_nodes.remove(&node.address),
+            false => self.complete_nodes.insert(node.address),
+        };
+    }
+
+    /// Reports a gap once for each outage of a node.
+    async fn check<T>(&mut self, node: NodeAddr, reply: Result<T, LogGap>) -> Option<T> {
+        if let Err(gap) = &reply
+            && self.missing_nodes.insert(node)
+        {
+            self.send_gap(gap.clone()).await;
+        }
+        reply.ok()
+    }
+
+    async fn send_gap(&self, gap: LogGap) {
+        let _ = self.events.send(RequestEvent::Gap(gap)).await;
+    }
+
+    /// Reads the next page of a range, and shortens that. Returns `None` at its end, and after a failure.
+    async fn read(
+        &mut self,
+        (address, service): &SourceId,
+        range: &mut Range,
+    ) -> Option<VecDeque<HttpRequest>> {
+        if range.from >= range.to || self.missing_nodes.contains(address) {
+            return None;
+        }
+        let nodes = self.services.site.nodes();
+        let reply = match nodes.get(*address) {
+            Some(node) => requests::ask(node, ReadRequests::with(service, range)).await,
+            None => Err(LogGap::new(
+                *address,
+                format!("node {address} was removed"),
+                false,
+            )),
+        };
+        let mut page = self.check(*address, reply).await?;
+        if let Some(cause) = page.damage {
+            let node = nodes.name(*address);
+            let message =
+                format!("a file with requests of {service} on {node} is damaged: {cause}");
+            // A power cut tears the end of a file.
+            self.send_gap(LogGap::new(*address, message, true)).await;
+        }
+        (range.from, range.to) = (page.from, page.to);
+        // A node that has just returned might not know of a removal yet.
+        (page.requests)
+            .retain(|request| !is_removed(&self.states, service, nanoseconds(request.time)));
+        Some(page.requests)
+    }
+
+    /// Sends the last requests, and skips the others. Returns the time from which the result should be complete.
+    async fn send_tail(&mut self, count: usize) -> Option<SystemTime> {
+        let mut last = Vec::new();
+        for id in Vec::from_iter(self.sources.keys().cloned()) {
+            let source = self.sources.get_mut(&id)?;
+            let (mut range, mut missing) = (source.unread.clone(), count);
+            (source.unread.from, source.unread.search.tail) = (range.to, None);
+            while missing > 0
+                && let Some(page) = self.read(&id, &mut range).await
+            {
+                missing = missing.saturating_sub(page.len());
+                last.extend(page);
+            }
+            last.sort_by_key(|request| request.time);
+            last.drain(..last.len().saturating_sub(count));
+        }
+        let first = match last.len() == count {
+            true => Some(last.first().map_or(self.started, |request| request.time)),
+            false => self.search.since,
+        };
+        // A node that returns must not send all its earlier requests.
+        self.search.since = first;
+        for request in last {
+            let _ = self.events.send(RequestEvent::Request(request)).await;
+        }
+        first
+    }
+
+    /// Gives a source its next requests, if it has any. Returns the time of the first one.
+    async fn refill(&mut self, id: &SourceId) -> Option<SystemTime> {
+        while self.sources[id].buffer.is_empty() {
+            let mut unread = self.sources[id].unread.clone();
+            let buffer = self.read(id, &mut unread).await?;
+            self.sources.insert(id.clone(), Source { unread, buffer });
+        }
+        Some(self.sources[id].buffer[0].time)
+    }
+
+    async fn send_unread(&mut self) {
+        let mut next = BTreeSet::new();
+        for id in Vec::from_iter(self.sources.keys().cloned()) {
+            next.extend(self.refill(&id).await.map(|time| (time, id)));
+        }
+        while let Some((_, id)) = next.pop_first() {
+            let source = self.sources.get_mut(&id);
+            if let Some(request) = source.and_then(|source| source.buffer.pop_front()) {
+                let _ = self.events.send(RequestEvent::Request(request)).await;
+            }
+            next.extend(self.refill(&id).await.map(|time| (time, id)));
+        }
+    }
+}
+
+impl Source {
+    fn new(search: &RequestSearch) -> Self {
+        let (search, start) = (search.clone(), Position::default());
+        Self {
+            unread: Range {
+                search,
+                from: start,
+                to: start,
+            },
+            buffer: VecDeque::new(),
+        }
+    }
+}

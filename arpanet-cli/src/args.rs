@@ -78,6 +78,10 @@ pub(crate) enum Command {
     ///
     /// A service gets backups with the label arpanet.backup=daily. They are repositories of restic, on another node or outside of the cluster.
     Backups(commands::backups::BackupsArgs),
+    /// List the jobs of services, or run one now
+    ///
+    /// A service gets a job with a label such as arpanet.job.invoices="0 3 * * * python manage.py send_invoices".
+    Jobs(commands::jobs::JobsArgs),
     /// Show this node and its cluster
     Status(commands::status::StatusArgs),
     /// Report the problems of the cluster to Slack, Mattermost, Discord, ntfy or a URL of your own
@@ -96,6 +100,11 @@ pub(crate) enum Command {
     Events(commands::events::EventsArgs),
     /// List the services
     Services(commands::services::ListArgs),
+    /// Show each service's requests of the last minute, its processor use and its memory
+    Top {
+        /// Only the services of this project
+        project: Option<String>,
+    },
     /// List the kept releases of a project, or revisions of a service, with their changes
     History {
         /// The project, such as shop, or the service, such as shop/web
@@ -161,7 +170,7 @@ pub(crate) enum Command {
     },
     /// List the containers of this node, or of the cluster
     Ps(commands::containers::PsArgs),
-    /// Print the output of a container, or of a service
+    /// Print or search the output of a container, a service or a project
     Logs(commands::logs::LogsArgs),
     /// Run a command in a running container, or in a replica of a service
     ///

@@ -21,8 +21,8 @@ const EVERYDAY_COMMANDS: [(&str, &[&str]); 2] = [
     (
         "Applications",
         &[
-            "status", "ui", "ps", "logs", "exec", "why", "history", "rollback", "scale", "backups",
-            "https", "alerts",
+            "status", "ui", "ps", "logs", "top", "exec", "why", "history", "rollback", "scale",
+            "jobs", "backups", "https", "alerts",
         ],
     ),
     (
@@ -93,6 +93,8 @@ const GROUPS: &[(&str, &[&str])] = &[
             "exec -it shop/web sh",
             "logs --follow --tail 10 web",
             "logs --follow shop/web",
+            "logs shop --since 2h --grep INV-4711 --timestamps",
+            "logs shop/web --requests --status 5xx",
             "logs --service web",
             "logs shop/web --previous",
             "rm web db",
@@ -110,6 +112,8 @@ const GROUPS: &[(&str, &[&str])] = &[
         &[
             "services",
             "services web",
+            "top",
+            "top shop",
             "history shop",
             "history shop/web",
             "rollback shop",
@@ -142,6 +146,9 @@ const GROUPS: &[(&str, &[&str])] = &[
             "upgrade --all ./arpanet2 --user ops",
             "state save node1.tar",
             "state restore node1.tar",
+            "jobs",
+            "jobs ls shop",
+            "jobs run shop/web/invoices",
             "backups",
             "backups ls shop",
             "backups ls shop/db",

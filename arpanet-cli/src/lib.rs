@@ -131,6 +131,7 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Events(args) => commands::events::run(context, &args).await,
         Command::Label(args) => commands::label::run(context, args).await,
         Command::Services(args) => commands::services::list(context, &args).await,
+        Command::Top { project } => commands::top::run(context, project).await,
         Command::History { name } => commands::history::run(context, &name)
             .await
             .map_err(error_output::with_command_hint),
@@ -144,6 +145,7 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Ingress => commands::ingress::run(context).await,
         Command::Alerts(args) => commands::alerts::run(context, args).await,
         Command::Backups(args) => commands::backups::run(context, args).await,
+        Command::Jobs(args) => return commands::jobs::run(context, args).await,
         Command::Https(args) => commands::https::run(context, args).await,
         Command::Resolve { name } => commands::services::resolve(context, &name).await,
         Command::Why(args) => commands::why::run(context, args).await,

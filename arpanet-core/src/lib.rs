@@ -44,7 +44,9 @@ use self::addresses::port;
 #[doc(inline)]
 pub use self::addresses::{addr, claim, ingress, name, network};
 #[doc(inline)]
-pub use self::deployments::{application, backup, cluster_api, deployment, leadership, relocation};
+pub use self::deployments::{
+    application, backup, cluster_api, deployment, job, leadership, relocation,
+};
 #[cfg(any(test, fuzzing))]
 pub use self::features::fuzzing;
 #[cfg(feature = "mock")]

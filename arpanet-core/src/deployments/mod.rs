@@ -6,6 +6,7 @@ pub mod cluster_api;
 pub mod constraint;
 pub mod deployment;
 mod exit;
+pub mod job;
 pub mod leadership;
 pub(crate) mod node_status;
 pub(crate) mod release;

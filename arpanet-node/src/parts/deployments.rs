@@ -3,11 +3,13 @@
 use std::sync::{Arc, Weak};
 
 use arpanet_core::deployment::{
-    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, ExecRequest,
-    ImageArchive, ImageStatus, LogLine, Operation, PastVersion, ProjectRollback, ProjectUsage,
-    Release, RemovalRequest, ReplicaUsage, Revision, RollbackRequest, ServiceRemoval, ServiceSpec,
+    Activity, ActivityQuery, Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment,
+    Deployments, ExecRequest, ImageArchive, ImageStatus, LogEvent, LogLine, LogSearch, Operation,
+    PastVersion, ProjectRollback, ProjectUsage, Release, RemovalRequest, ReplicaUsage,
+    RequestEvent, RequestSearch, Revision, RollbackRequest, ServiceRemoval, ServiceSpec,
     UploadRequest, VolumeStatus,
 };
+use arpanet_core::job::JobStatus;
 use arpanet_core::runtime::{Exec, LogOptions};
 use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_endpoint::Endpoint;
@@ -59,6 +61,7 @@ forward! {
     get(name: &str) -> Deployment;
     list() -> Vec<Deployment>;
     logs(name: &str, options: LogOptions) -> BoxStream<'static, Result<LogLine>>;
+    search_logs(name: &str, search: &LogSearch) -> BoxStream<'static, Result<LogEvent>>;
     spec(name: &str, with_secrets: bool) -> ServiceSpec;
     history(name: &str) -> Vec<Revision>;
     rollback(name: &str, request: &RollbackRequest) -> Operation<ApplyEvent, Applied>;
@@ -70,9 +73,13 @@ forward! {
     stop(name: &str) -> Operation<ApplyEvent, Applied>;
     start(name: &str) -> Operation<ApplyEvent, Applied>;
     restart(name: &str) -> Operation<ApplyEvent, Applied>;
+    search_requests(name: &str, search: &RequestSearch) -> BoxStream<'static, Result<RequestEvent>>;
+    activity(query: &ActivityQuery) -> Activity;
     usage(name: &str) -> Vec<ReplicaUsage>;
     run_interactive(request: &CommandRequest, terminal: Option<(u16, u16)>) -> Exec;
     exec(name: &str, request: &ExecRequest) -> Exec;
+    jobs() -> Vec<JobStatus>;
+    run_job(id: &str) -> Operation<LogLine, i32>;
     cancel(name: &str) -> Deployment;
     project_usage(project: &str) -> ProjectUsage;
     upload_image_with(request: &UploadRequest, archive: ImageArchive) -> String;

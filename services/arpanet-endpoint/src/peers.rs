@@ -9,6 +9,7 @@ use crate::api::images::push;
 use crate::api::{DockerApi, PauseUndo};
 use crate::data::DataAccess;
 use crate::data::export::{self, SnapshotVolume};
+use crate::deployments::jobs::launch::{self, CreateRun};
 use crate::deployments::rollback::{self, RollBack};
 use crate::error::{Error, Result};
 use crate::files::bundle::{FileBundle, GetBundle, InstallBundle};
@@ -23,6 +24,7 @@ use crate::images::{
 };
 use crate::inventory::desired::GetDesiredState;
 use crate::inventory::desired::copies::StoreEffects;
+use crate::inventory::job_ledger::{AcceptJob, PrepareJob};
 use crate::inventory::known_data::KnownData;
 use crate::inventory::last_seen::ListLastSeen;
 use crate::inventory::unused_nodes::ListUnusedNodes;
@@ -31,6 +33,9 @@ use crate::services::addresses::{self, TakeTurn};
 use crate::services::aside::{self, Postpone, Reinstate, Rejoin, SetAside};
 use crate::services::builder::{self, Remember};
 use crate::services::hooks::{self, NoteHook, StoreHooks};
+use crate::services::logs::excerpts::{self, ReadPastLogs};
+use crate::services::logs::keeping;
+use crate::services::logs::reading::{self, ListLogs, ReadLog};
 use crate::services::ports::{self, StartAtHome};
 use crate::services::recipe::{self, ListMoveCandidates};
 use crate::services::relocation::moves::{self, SendContainer};
@@ -46,8 +51,9 @@ use crate::services::replacement::retirement::{self, ConfirmHandover, Retire};
 use crate::services::replacement::sidecars::{self, ListSidecars, RenewSidecar};
 use crate::services::replacement::sockets::{self, ListListeners};
 use crate::services::replacement::withdrawal::{self, Withdraw};
+use crate::services::requests::reading::{ListRequests, ReadRequests};
+use crate::services::requests::{self, CountRequests};
 use crate::services::revisions::custody::{self, CheckCustody, GetTemplate, StoreTemplate};
-use crate::services::revisions::logs::{self, ReadPastLogs};
 use crate::services::revisions::recorder::{self, RecordFailure, RecordService};
 use crate::services::sizes::{self, MeasureVolumes};
 use crate::services::successor::{Receive, Successor};
@@ -137,7 +143,8 @@ pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Respo
         Remove(remove) => {
             revisions::before_removal(services, &remove.container).await;
             if !aside::discard(services, &remove.container).await? {
-                site.complete(removals::remove(own_inventories, remove)).await?;
+                let (reference, removal) = (remove.container.clone(), removals::remove(own_inventories, remove));
+                site.complete(async move { keeping::during_removal(&own_services, &reference, None, removal).await }).await?;
             }
             aside::remove_obsolete(services).await;
         },
@@ -165,8 +172,17 @@ pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Respo
         GetTemplate(GetTemplate { digest }) => store::read(site, Stored::Template, &digest).await?,
         RecordFailure(RecordFailure { container }) => recorder::record_failure(services, &container).await?,
         CheckCustody(_) => inventories.major_changes.send_replace(()),
-        ReadPastLogs(request) => logs::read(site, request).await,
+        ReadPastLogs(request) => excerpts::read(services, request).await?,
+        ListLogs(request) => reading::list(services, request).await?,
+        ReadLog(request) => reading::send(own_services, request),
+        ListRequests(ListRequests { selection }) => requests::reading::list(services, selection).await?,
+        ReadRequests(request) => requests::reading::read(services, request).await?,
+        CountRequests(request) => requests::count_here(services, request).await?,
         RollBack(request) => rollback::on_request(own_services, request).await,
+
+        PrepareJob(request) => inventories.prepare_job(request).await?,
+        AcceptJob(request) => inventories.accept_job(request).await?,
+        CreateRun(CreateRun { id, revision }) => site.complete(async move { Box::pin(launch::create(&own_services, &id, &revision)).await }).await?,
 
         ListSidecars(ListSidecars { container }) => sidecars::list(services, &container).await?,
         RenewSidecar(request) => site.complete(sidecars::renew(own_services, request)).await?,

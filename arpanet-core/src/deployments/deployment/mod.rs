@@ -16,6 +16,8 @@
 //! }
 //! ```
 
+mod activity;
+mod logs;
 mod operation;
 mod requests;
 mod results;
@@ -30,6 +32,11 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 
+pub use self::activity::{
+    Activity, ActivityQuery, HttpRequest, RequestEvent, RequestSearch, RequestSummary,
+    ServiceActivity, StatusFilter,
+};
+pub use self::logs::{LogEvent, LogGap, LogSearch};
 pub use self::operation::{Operation, Update};
 pub use self::requests::{
     ApplyRequest, CommandRequest, ExecRequest, RemovalRequest, UploadRequest,
@@ -46,6 +53,7 @@ pub use crate::deployments::release::{
     RollbackStep, ServiceChange,
 };
 pub use crate::deployments::revision::{Changes, PastVersion, Revision, RollbackRequest};
+use crate::job::JobStatus;
 use crate::runtime::{Exec, LogOptions};
 
 /// The bytes of an image as `docker save` writes them.
@@ -153,7 +161,7 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
         Ok(all)
     }
 
-    /// Returns the output of all replicas. With `follow`, it includes later replicas, and ends when the service is removed.
+    /// Returns the output of all existing replicas. With `follow`, it includes later replicas, and ends when the service is removed.
     ///
     /// A running command counts as a replica. `tail` counts for each replica. The lines of one replica are in order. Dropping the stream ends it.
     ///
@@ -164,6 +172,40 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
         name: &str,
         options: LogOptions,
     ) -> Result<BoxStream<'static, Result<LogLine>>>;
+
+    /// Searches the logs of a service, or of a project if the name has no slash. That includes the logs that nodes keep of removed containers.
+    ///
+    /// Existing lines come in the order of their times, and those of `follow` as they arrive. Dropping the stream ends the search.
+    /// The result is complete only without a [gap](LogEvent::Gap), such as that of a node that is down.
+    ///
+    /// # Errors
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if nothing has that name, or no node has a log of the requested version, revision or replica
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) for the same, if a node is unreachable
+    /// - [`InvalidInput`](crate::ErrorKind::InvalidInput) for an invalid regular expression, and for options that contradict each other
+    async fn search_logs(
+        &self,
+        name: &str,
+        search: &LogSearch,
+    ) -> Result<BoxStream<'static, Result<LogEvent>>>;
+
+    /// Searches the requests for the URLs of a service, or of a project if the name has no slash. They come in the order of their times.
+    ///
+    /// A request appears about a second after its response. The result is complete only without a [gap](RequestEvent::Gap).
+    ///
+    /// # Errors
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if nothing has that name
+    /// - [`InvalidInput`](crate::ErrorKind::InvalidInput) for an invalid regular expression, a longer tail than the limit, and options that contradict each other
+    async fn search_requests(
+        &self,
+        name: &str,
+        search: &RequestSearch,
+    ) -> Result<BoxStream<'static, Result<RequestEvent>>>;
+
+    /// Returns the recent requests of each service in numbers, and on request its processor time and its memory.
+    ///
+    /// # Errors
+    /// [`NotFound`](crate::ErrorKind::NotFound) for an unknown project.
+    async fn activity(&self, query: &ActivityQuery) -> Result<Activity>;
 
     /// Measures the processor time, the memory and the disk space of each running replica and command, sorted by name. That takes at least 1 to 2 s.
     ///
@@ -235,7 +277,7 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the end of the log of each replica of a past version, within the [limits](PastVersion::MAX_LOG_LINES).
     ///
-    /// The node of each replica keeps its log, so the logs of unreachable nodes are missing.
+    /// The node of each replica keeps its log, so the logs of unreachable nodes are missing. [`search_logs`](Self::search_logs) has all lines, and reports such gaps.
     ///
     /// # Errors
     /// - [`NotFound`](crate::ErrorKind::NotFound) if no node has a log of that version
@@ -266,6 +308,22 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
         request: &CommandRequest,
         terminal: Option<(u16, u16)>,
     ) -> Result<Exec>;
+
+    /// Returns the jobs of all services with their last results, sorted by their ids. It calls no other node.
+    async fn jobs(&self) -> Result<Vec<JobStatus>>;
+
+    /// Runs the job `PROJECT/SERVICE/JOB` now. The result is its exit code, and counts as the job's last result.
+    ///
+    /// The run continues if the caller drops the operation. A second call after its end runs the job again.
+    ///
+    /// # Errors
+    /// The call itself returns:
+    /// - [`NotFound`](crate::ErrorKind::NotFound) if the current revision lacks the job
+    /// - [`Conflict`](crate::ErrorKind::Conflict) if the job is running, or its service is stopped, or waits for a deploy or a restore
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if no majority of the nodes responds
+    ///
+    /// The operation has the errors of [`run`](Self::run).
+    async fn run_job(&self, id: &str) -> Result<Operation<LogLine, i32>>;
 
     /// Runs a command in a running replica of a service, with standard input. Dropping both channels kills the command.
     ///

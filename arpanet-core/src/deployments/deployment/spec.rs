@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::application::UrlProtocol;
 use crate::backup::BackupSpec;
+use crate::job::{self, JobSpec};
 use crate::network::Destination;
 use crate::runtime::{ContainerSpec, NetRequest, Probe, PullRequest, validate_image_name};
 use crate::{Error, ErrorKind, ExactName, Result, label, time_format};
@@ -129,6 +130,10 @@ pub struct ServiceSpec {
     /// When its volumes are backed up. The backups outlast the service, until a call deletes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSpec>,
+    /// The commands that it runs on a schedule, by their names. At most 32. Each run is a new container of the running revision.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[setters(skip)]
+    pub jobs: BTreeMap<String, JobSpec>,
     /// The disk space that it may use on each node, in bytes, and at least 1 MiB: its volumes, and the own files of its containers.
     ///
     /// A node that measures more stops the whole service, and deletes nothing. `start` ends that stop.
@@ -239,6 +244,7 @@ impl ServiceSpec {
             sticky: false,
             caddy: None,
             backup: None,
+            jobs: BTreeMap::new(),
             disk_bytes: None,
         }
     }
@@ -261,6 +267,13 @@ impl ServiceSpec {
     #[must_use]
     pub fn protocol_at(mut self, port: u16, protocol: UrlProtocol) -> Self {
         self.protocols_by_port.insert(port, protocol);
+        self
+    }
+
+    /// Adds one of its [`jobs`](Self::jobs).
+    #[must_use]
+    pub fn job(mut self, name: impl Into<String>, job: JobSpec) -> Self {
+        self.jobs.insert(name.into(), job);
         self
     }
 
@@ -315,7 +328,7 @@ impl ServiceSpec {
         ))
     }
 
-    /// Checks all that does not depend on a cluster, except for labels and the syntax of URLs.
+    /// Checks all that does not depend on a cluster, except for labels and the syntax of URLs and jobs.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`] for the first setting that is invalid, or exceeds a limit.
@@ -348,6 +361,9 @@ impl ServiceSpec {
                 message,
                 "set disk_bytes to at least 1048576, or to 0 for no limit",
             ));
+        }
+        for name in self.jobs.keys() {
+            job::validate_name(name)?;
         }
         self.validate_withheld()?;
         self.validate_container()?;

@@ -17,12 +17,13 @@ const CAPABILITIES: [&str; 7] = [
     "SETUID",
 ];
 /// The labels of arpanet2 that grant nothing, by the starts of their names. A label of a later version is refused until it is listed here.
-const HARMLESS_LABELS: [&str; 10] = [
+const HARMLESS_LABELS: [&str; 11] = [
     ServiceSpec::WITHHELD_LABEL,
     label::CHECK,
     label::DISPOSABLE,
     label::FAILOVER,
     label::GROUP,
+    label::JOB_PREFIX,
     label::LEADER,
     label::NODE,
     label::SHAREABLE,

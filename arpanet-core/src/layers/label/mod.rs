@@ -107,6 +107,8 @@ pub const BACKUP_DUMP: &str = "arpanet.backup.dump";
 pub const BACKUP_LOAD: &str = "arpanet.backup.load";
 /// The paths in the container that backups omit, with commas between them.
 pub const BACKUP_EXCLUDE: &str = "arpanet.backup.exclude";
+/// The start of the labels of [jobs](crate::job). `arpanet.job.NAME` has a line of a crontab, and takes the suffixes `.timezone` and `.timeout`.
+pub const JOB_PREFIX: &str = "arpanet.job.";
 /// With `true`, marks a replica of the cluster's proxy, which can connect to the containers behind all [URLs](crate::ingress::URL_ADDRESSES).
 pub const PROXY: &str = "arpanet.proxy";
 /// Marks a container of a [service that `apply` has created](crate::Deployments::apply). The value identifies its image and settings.
@@ -207,6 +209,7 @@ pub fn split_port(label: &str) -> (&str, Option<u16>) {
 pub fn is_for_endpoint(name: &str) -> bool {
     FOR_ENDPOINT.contains(&split_port(name).0)
         || name == REVISION
+        || name.starts_with(JOB_PREFIX)
         || (name.starts_with(PLACEMENT)
             && ![PUBLISHED, FORMER_ADDRESSES, PORTS_OF, URLS].contains(&name))
 }

@@ -7,7 +7,7 @@ use super::{CHECK, FOR_ENDPOINT, is_for_endpoint, is_parsed, parsed_labels};
 
 pub(super) const PREFIX: &str = "arpanet.";
 /// Labels that arpanet2 itself puts on containers, without [`PREFIX`].
-const INTERNAL: [&str; 13] = [
+const INTERNAL: [&str; 14] = [
     "addresses",
     "disk-limit",
     "logical-time",
@@ -18,6 +18,7 @@ const INTERNAL: [&str; 13] = [
     "placement.urls",
     "proxy",
     "ready",
+    "run-of-job",
     "sidecar",
     "spec",
     "timeout",
@@ -72,6 +73,14 @@ pub(super) fn find(name: &str) -> Option<UnknownLabel<'_>> {
     let lower = shorten(name.trim()).to_ascii_lowercase();
     let rest = lower.strip_prefix("arpanet")?;
     let rest = rest.trim_start_matches(['2', '.', '_', '-', '/']);
+    let first_word = rest.split('.').next().unwrap_or_default();
+    if ["job", "jobs", "cron", "schedule"].contains(&first_word) {
+        return Some(UnknownLabel {
+            name,
+            nearest: "arpanet.job.NAME",
+            edits: 0,
+        });
+    }
     let known = parsed_labels().chain(FOR_ENDPOINT);
     let (edits, nearest) = known
         .map(|label| (label.trim_start_matches(PREFIX), label))

@@ -8,10 +8,12 @@ use arpanet_client::{
     ScaleRequest, SpecQuery, UPGRADE_PROTOCOL,
 };
 use arpanet_core::deployment::{
-    Applied, ApplyRequest, CommandRequest, Deployment, ExecRequest, ImageStatus, LogLine,
-    PastVersion, ProjectRollback, ProjectUsage, Release, RemovalRequest, ReplicaUsage, Revision,
+    Activity, ActivityQuery, Applied, ApplyRequest, CommandRequest, Deployment, ExecRequest,
+    ImageStatus, LogEvent, LogLine, LogSearch, Operation, PastVersion, ProjectRollback,
+    ProjectUsage, Release, RemovalRequest, ReplicaUsage, RequestEvent, RequestSearch, Revision,
     RollbackRequest, ServiceRemoval, ServiceSpec, UploadRequest, VolumeStatus,
 };
+use arpanet_core::job::JobStatus;
 use arpanet_core::{Deployments, Error, ErrorKind};
 use axum::Json;
 use axum::body::Body;
@@ -190,6 +192,27 @@ pub(crate) async fn project_usage(
     Ok(Json(api.project_usage(&project).await?))
 }
 
+pub(crate) async fn search_requests(
+    api: Api,
+    path: ServicePath,
+    search: Query<RequestSearch>,
+) -> Result<JsonLines<RequestEvent>, ApiError> {
+    search_project_requests(api, Path(name(path)), search).await
+}
+
+pub(crate) async fn search_project_requests(
+    api: Api,
+    Path(name): Path<String>,
+    Query(search): Query<RequestSearch>,
+) -> Result<JsonLines<RequestEvent>, ApiError> {
+    let events = api.search_requests(&name, &search).await?;
+    Ok(JsonLines::until_error(events))
+}
+
+pub(crate) async fn activity(api: Api, Query(query): Query<ActivityQuery>) -> ApiResult<Activity> {
+    Ok(Json(api.activity(&query).await?))
+}
+
 pub(crate) async fn cancel(api: Api, path: ServicePath) -> ApiResult<Deployment> {
     Ok(Json(api.cancel(&name(path)).await?))
 }
@@ -215,6 +238,25 @@ pub(crate) async fn logs(
 ) -> Result<JsonLines<LogLine>, ApiError> {
     let lines = api.logs(&name(path), log_options(&query)).await?;
     Ok(JsonLines::until_error(lines))
+}
+
+pub(crate) async fn search_logs(
+    api: Api,
+    path: ServicePath,
+    Query(search): Query<LogSearch>,
+) -> Result<JsonLines<LogEvent>, ApiError> {
+    let events = api.search_logs(&name(path), &search).await?;
+    Ok(JsonLines::until_error(events))
+}
+
+pub(crate) async fn search_project_logs(
+    api: Api,
+    Path(project): Path<String>,
+    Query(search): Query<LogSearch>,
+) -> Result<JsonLines<LogEvent>, ApiError> {
+    let project = ServiceSpec::project_name(&project)?;
+    let events = api.search_logs(&project, &search).await?;
+    Ok(JsonLines::until_error(events))
 }
 
 pub(crate) async fn past_logs(
@@ -287,7 +329,11 @@ pub(crate) async fn run_and_wait(
     api: Api,
     WithSpec(request): WithSpec<CommandRequest>,
 ) -> ApiResult<CommandResult> {
-    let (mut command, mut lines) = (api.run(&request).await?, VecDeque::new());
+    collect_output(api.run(&request).await?).await
+}
+
+async fn collect_output(mut command: Operation<LogLine, i32>) -> ApiResult<CommandResult> {
+    let mut lines = VecDeque::new();
     while let Some(line) = command.next().await {
         if lines.len() == MAX_OUTPUT_LINES {
             lines.pop_front();
@@ -297,6 +343,37 @@ pub(crate) async fn run_and_wait(
     let mut result = CommandResult::default();
     (result.exit_code, result.output) = (command.finished().await?, lines.into());
     Ok(Json(result))
+}
+
+pub(crate) async fn list_jobs(
+    api: Api,
+    Query(query): Query<ProjectQuery>,
+) -> ApiResult<Vec<JobStatus>> {
+    let mut jobs = api.jobs().await?;
+    if let Some(project) = &query.project {
+        let prefix = format!("{}/", ServiceSpec::project_name(project)?);
+        jobs.retain(|job| job.service.starts_with(&prefix));
+    }
+    Ok(Json(jobs))
+}
+
+/// The project, the service and the name of a job.
+type JobPath = Path<(String, String, String)>;
+
+pub(crate) async fn run_job(
+    api: Api,
+    Path((project, service, job)): JobPath,
+) -> Result<JsonLines<OperationLine<LogLine, i32>>, ApiError> {
+    Ok(stream_lines(
+        api.run_job(&format!("{project}/{service}/{job}")).await?,
+    ))
+}
+
+pub(crate) async fn run_job_and_wait(
+    api: Api,
+    Path((project, service, job)): JobPath,
+) -> ApiResult<CommandResult> {
+    collect_output(api.run_job(&format!("{project}/{service}/{job}")).await?).await
 }
 
 pub(crate) async fn run_interactive(

@@ -70,6 +70,7 @@ pub(crate) async fn read_state(node: &NodeParts) -> Result<ClusterState> {
     state.https = node.https.status();
     let backups = async { node.backups.backups()?.list().await };
     state.backups = backups.await.unwrap_or_default();
+    state.jobs = node.deployments().jobs().await.unwrap_or_default();
     state.receivers = node
         .alerts()
         .map(|alerts| alerts.list(&cluster.live_nodes()))

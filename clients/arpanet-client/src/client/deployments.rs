@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use arpanet_core::Result;
 use arpanet_core::deployment::{
-    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, ExecRequest,
-    ImageArchive, ImageStatus, LogLine, Operation, PastVersion, ProjectRollback, ProjectUsage,
-    Release, RemovalRequest, ReplicaUsage, Revision, RollbackRequest, ServiceRemoval, ServiceSpec,
-    Update, UploadRequest, VolumeStatus,
+    Activity, ActivityQuery, Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment,
+    Deployments, ExecRequest, ImageArchive, ImageStatus, LogEvent, LogLine, LogSearch, Operation,
+    PastVersion, ProjectRollback, ProjectUsage, Release, RemovalRequest, ReplicaUsage,
+    RequestEvent, RequestSearch, Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update,
+    UploadRequest, VolumeStatus,
 };
+use arpanet_core::job::{self, JobStatus};
 use arpanet_core::runtime::{Exec, LogOptions};
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
@@ -51,6 +53,16 @@ fn path_of_project(project: &str) -> Result<String> {
         "/v1/projects/{}",
         encode_segment(&ServiceSpec::project_name(project)?)
     ))
+}
+
+/// Returns the path of the logs or the requests of a project, or of one of its services.
+fn path_of_search(name: &str, kind: &str) -> Result<String> {
+    if !name.contains('/') {
+        return Ok(format!("{}/{kind}", path_of_project(name)?));
+    }
+    let (project, service) = ServiceSpec::split_name(name)?;
+    let (project, service) = (path_of_project(project)?, encode_segment(service));
+    Ok(format!("{project}/{kind}/{service}"))
 }
 
 impl AgentDeployments {
@@ -120,6 +132,32 @@ impl Deployments for AgentDeployments {
         Ok(JsonLines::new(self.0.send(request.query(&query)).await?).boxed())
     }
 
+    async fn search_requests(
+        &self,
+        name: &str,
+        search: &RequestSearch,
+    ) -> Result<BoxStream<'static, Result<RequestEvent>>> {
+        let request = self
+            .0
+            .request(Method::GET, &path_of_search(name, "requests")?);
+        Ok(JsonLines::new(self.0.send(request.query(search)).await?).boxed())
+    }
+
+    async fn activity(&self, query: &ActivityQuery) -> Result<Activity> {
+        let request = self.0.request(Method::GET, "/v1/activity");
+        self.0.json(request.query(query)).await
+    }
+
+    async fn search_logs(
+        &self,
+        name: &str,
+        search: &LogSearch,
+    ) -> Result<BoxStream<'static, Result<LogEvent>>> {
+        let path = path_of_search(name, "logs")?;
+        let request = self.0.request(Method::GET, &path).query(search);
+        Ok(JsonLines::new(self.0.send(request).await?).boxed())
+    }
+
     async fn spec(&self, name: &str, secrets: bool) -> Result<ServiceSpec> {
         let request = self.get_below(name, "spec")?;
         self.0.json(request.query(&SpecQuery { secrets })).await
@@ -162,6 +200,16 @@ impl Deployments for AgentDeployments {
     async fn run(&self, request: &CommandRequest) -> Result<Operation<LogLine, i32>> {
         request.spec.validate()?;
         self.begin("/v1/commands", request).await
+    }
+
+    async fn jobs(&self) -> Result<Vec<JobStatus>> {
+        self.0.get("/v1/jobs").await
+    }
+
+    async fn run_job(&self, id: &str) -> Result<Operation<LogLine, i32>> {
+        // A valid id needs no encoding.
+        job::split_id(id)?;
+        self.begin(&format!("/v1/jobs/{id}/run"), &()).await
     }
 
     async fn remove_with(&self, name: &str, request: RemovalRequest) -> Result<ServiceRemoval> {

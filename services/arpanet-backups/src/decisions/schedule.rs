@@ -1,7 +1,7 @@
 //! Decides when the backup of a service is due, and which node stores it.
 
 use arpanet_core::NodeAddr;
-use arpanet_endpoint::data::Subject;
+use arpanet_endpoint::data::{self, Subject};
 
 use crate::catalog::{History, Holder, Reason};
 
@@ -109,7 +109,7 @@ pub(crate) fn first_dump(subject: &Subject, holder: &Holder) -> Option<u64> {
 pub(crate) fn is_ahead(history: &History, now: u64) -> bool {
     let has_failed = (history.holder.as_ref()).is_some_and(|it| it.failure.is_some());
     let latest = history.of_present_data().next();
-    !has_failed && latest.is_some_and(|it| it.snapshot.time > now + MAX_LATENESS)
+    !has_failed && latest.is_some_and(|it| data::is_ahead(it.snapshot.time, now))
 }
 
 #[cfg(test)]

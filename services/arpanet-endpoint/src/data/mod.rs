@@ -37,6 +37,7 @@ pub use self::trial::{Trial, TrialSpec};
 pub use self::work::Phase;
 pub use crate::model::DataKind;
 pub use crate::model::backup::{BackupPolicy, DataHolder, Retention, Schedule};
+pub use crate::model::calendar::is_ahead;
 use crate::services::Services;
 use crate::transport::ClusterLock;
 use crate::volumes::{disk, location};

@@ -17,6 +17,7 @@ use super::work::{self, Phase, Work};
 use super::{DataAccess, ToolMount};
 use crate::docker::{Json, Volume};
 use crate::error::Error;
+use crate::inventory::job_runs::JobPause;
 use crate::keepers;
 use crate::model::DataKind;
 use crate::volumes::content::files::copy_permissions;
@@ -28,6 +29,7 @@ pub struct Stage {
     pub(super) work: Work,
     /// The stopped containers keep their protection from prunes while these exist.
     locks: Vec<OwnedMutexGuard<()>>,
+    pauses: Vec<JobPause>,
 }
 
 impl DataAccess {
@@ -39,6 +41,7 @@ impl DataAccess {
         let mut stage = Stage {
             work: Work::new(self, id).await,
             locks: Vec::new(),
+            pauses: Vec::new(),
         };
         match stage.create(parts).await {
             Ok(()) => Ok(stage),
@@ -62,6 +65,7 @@ impl DataAccess {
         let resume = |work| Stage {
             work,
             locks: Vec::new(),
+            pauses: Vec::new(),
         };
         Ok(all.into_iter().map(resume).collect())
     }
@@ -232,7 +236,7 @@ impl Stage {
     /// The containers of `sources` also start if they have not run, but only after the data is replaced. `note` is stored first.
     ///
     /// # Errors
-    /// Those of the engine and the disk.
+    /// Those of the engine and the disk, and a conflict if a scheduled job of their projects does not end within a minute.
     pub async fn stop_users(
         &mut self,
         parts: &[Part],
@@ -240,6 +244,7 @@ impl Stage {
         note: Value,
     ) -> Result<()> {
         let data = self.work.data.clone();
+        self.pauses = data.pause_jobs(parts).await?;
         (self.work.record.users, self.locks) = data.keep_users(parts, sources).await?;
         self.work.record.note = note;
         self.work.store().await?;

@@ -205,6 +205,7 @@ async fn run(
         notes: RevisionNotes::default(),
     };
     let desired = services.inventories.desired(&valid.service());
+    revision.notes.has_jobs = template.has_jobs();
     revision.notes.changes = template
         .changes(&site, &desired, &revision, desired.current())
         .await;

@@ -46,9 +46,13 @@ pub(super) fn begin(
     let command = Command::new(Arc::clone(&services), request)?;
     Ok(spawn_operation(&site, |events| {
         command.with_container(move |created| async move {
-            start(&services, &created).await?;
+            let (engine, id) = (&created.engine, created.container.id());
+            start(&services, engine, id).await?;
             // An engine whose logging driver keeps nothing still has the exit code.
-            let (result, _) = tokio::join!(wait(&created, limit), forward_lines(&created, &events));
+            let (result, _) = tokio::join!(
+                wait_for_result(&created, limit),
+                forward_lines(engine, id, created.plan.replica(), &events)
+            );
             match (result?, limit) {
                 ((_, true), Some(limit)) => {
                     let (name, limit) = (created.plan.replica(), humantime::format_duration(limit));
@@ -187,8 +191,7 @@ fn check_not_empty(command: &[String]) -> Result<()> {
     Err(invalid("the command is empty", hint))
 }
 
-async fn start(services: &Services, created: &Created) -> Result<()> {
-    let (engine, id) = (&created.engine, created.container.id());
+pub(super) async fn start(services: &Services, engine: &Engine, id: &ContainerId) -> Result<()> {
     let inspected = engine.inspect(id).await?;
     let command = Inspected::new(&services.inventories, engine, &inspected);
     let Err(error) = command.start(&[], &Parameters::default()).await else {
@@ -204,24 +207,34 @@ async fn start(services: &Services, created: &Created) -> Result<()> {
 }
 
 /// Returns the exit code, and whether the command was stopped at its time limit.
-async fn wait(created: &Created, limit: Option<Duration>) -> Result<(i32, bool)> {
-    let (engine, id) = (&created.engine, created.container.id());
-    let result = async {
-        if let Ok(code) = timeout(limit.unwrap_or(Duration::MAX), engine.wait(id)).await {
-            return Ok((code?, false));
-        }
-        engine.stop(id).await?;
-        Ok::<_, crate::error::Error>((engine.wait(id).await?, true))
-    };
+pub(super) async fn wait(
+    engine: &Engine,
+    id: &ContainerId,
+    limit: Option<Duration>,
+) -> crate::error::Result<(i32, bool)> {
+    if let Ok(code) = timeout(limit.unwrap_or(Duration::MAX), engine.wait(id)).await {
+        return Ok((code?, false));
+    }
+    engine.stop(id).await?;
+    Ok((engine.wait(id).await?, true))
+}
+
+/// Same as [`wait`], with an error for the caller.
+async fn wait_for_result(created: &Created, limit: Option<Duration>) -> Result<(i32, bool)> {
+    let result = wait(&created.engine, created.container.id(), limit);
     let context = format!("the result of {} is unknown", created.plan.replica());
     Ok(result.await.map_err(|error| error.context(context))?)
 }
 
-async fn forward_lines(created: &Created, events: &Events<LogLine, i32>) -> Result<()> {
-    let (engine, options) = (&created.engine, LogOptions::all().follow());
-    let mut output = engine.logs(created.container.id(), &options).await?;
+pub(super) async fn forward_lines(
+    engine: &Engine,
+    id: &ContainerId,
+    name: &str,
+    events: &Events<LogLine, i32>,
+) -> Result<()> {
+    let mut output = engine.logs(id, &LogOptions::all().follow()).await?;
     while let Some(entry) = output.next().await? {
-        let line = entry.into_line(created.plan.replica(), engine.node);
+        let line = entry.into_line(name, engine.node);
         if events.send(Update::Event(line)).await.is_err() {
             break;
         }
@@ -242,7 +255,7 @@ impl Session {
     async fn run(self, services: Arc<Services>, created: Arc<Created>) -> Result<i32> {
         let (engine, id) = (&created.engine, created.container.id());
         let (reader, writer) = tokio::io::split(engine.attach(id).await?);
-        start(&services, &created).await?;
+        start(&services, engine, id).await?;
         if let Some(size) = self.terminal {
             engine.resize(id, size).await;
         }
@@ -255,7 +268,7 @@ impl Session {
         };
         let output = attach::forward_output(reader, self.terminal.is_some(), &self.output);
         let output = engine.down.run_until_cancelled(output);
-        let end = async { tokio::join!(wait(&created, self.limit), output).0 };
+        let end = async { tokio::join!(wait_for_result(&created, self.limit), output).0 };
         tokio::select! {
             result = end => Ok(result?.0),
             never = kill_if_abandoned => never,

@@ -4,6 +4,7 @@
 //! [`repair`] differ only in where the revision comes from. The containers have the labels by which Compose names a project and a
 //! service, so placement, moves, failover and `status` treat both kinds of services alike.
 
+pub(crate) mod activity;
 mod apply;
 mod command;
 mod creator;
@@ -12,6 +13,7 @@ mod hints;
 mod history;
 mod images;
 mod intents;
+pub(crate) mod jobs;
 mod leftovers;
 mod logs;
 mod members;
@@ -24,6 +26,7 @@ mod registries;
 mod released_state;
 mod removal;
 mod repair;
+mod requests;
 pub(crate) mod resumption;
 pub(crate) mod rollback;
 mod rollout;
@@ -42,11 +45,13 @@ mod usage;
 use std::sync::Arc;
 
 use arpanet_core::deployment::{
-    Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment, Deployments, ExecRequest,
-    ImageArchive, ImageStatus, LogLine, Operation, PastVersion, ProjectRollback, ProjectUsage,
-    Release, RemovalRequest, ReplicaUsage, Revision, RollbackRequest, ServiceRemoval, ServiceSpec,
-    Update, UploadRequest, VolumeStatus,
+    Activity, ActivityQuery, Applied, ApplyEvent, ApplyRequest, CommandRequest, Deployment,
+    Deployments, ExecRequest, ImageArchive, ImageStatus, LogEvent, LogLine, LogSearch, Operation,
+    PastVersion, ProjectRollback, ProjectUsage, Release, RemovalRequest, ReplicaUsage,
+    RequestEvent, RequestSearch, Revision, RollbackRequest, ServiceRemoval, ServiceSpec, Update,
+    UploadRequest, VolumeStatus,
 };
+use arpanet_core::job::{self, JobStatus};
 use arpanet_core::runtime::{Exec, LogOptions, Mount};
 use arpanet_core::{Error, ErrorKind, Result};
 use async_trait::async_trait;
@@ -55,6 +60,7 @@ use tokio::sync::mpsc;
 
 use self::rollback::Target;
 use crate::model::{AnyContainer, Member, RunState, ServiceId, StoredRevision};
+use crate::services::logs::Scope;
 use crate::services::{Services, reconciler};
 use crate::transport::Site;
 use crate::volumes;
@@ -111,7 +117,20 @@ impl Deployments for ServiceApi {
         name: &str,
         options: LogOptions,
     ) -> Result<BoxStream<'static, Result<LogLine>>> {
-        logs::open(&self.services()?.inventories, self.identify(name)?, options)
+        let (services, service) = self.resolve(name)?;
+        logs::current(services, &service, options).await
+    }
+
+    async fn search_logs(
+        &self,
+        name: &str,
+        search: &LogSearch,
+    ) -> Result<BoxStream<'static, Result<LogEvent>>> {
+        let scope = match name.contains('/') {
+            true => self.identify(name)?.to_string(),
+            false => ServiceSpec::project_name(name)?,
+        };
+        explain(logs::search(self.services()?, Scope(scope), search.clone())).await
     }
 
     async fn spec(&self, name: &str, with_secrets: bool) -> Result<ServiceSpec> {
@@ -154,11 +173,21 @@ impl Deployments for ServiceApi {
 
     async fn past_logs(&self, name: &str, version: PastVersion) -> Result<Vec<LogLine>> {
         let (services, service) = self.resolve(name)?;
-        explain(history::past_logs(&services, &service, version)).await
+        explain(logs::past(services, &service, version)).await
     }
 
     async fn run(&self, request: &CommandRequest) -> Result<Operation<LogLine, i32>> {
         command::begin(self.services()?, request.clone()).map_err(hints::for_programs)
+    }
+
+    async fn jobs(&self) -> Result<Vec<JobStatus>> {
+        Ok(jobs::list(&*self.services()?))
+    }
+
+    async fn run_job(&self, id: &str) -> Result<Operation<LogLine, i32>> {
+        let (service, name) = job::split_id(id)?;
+        let (services, service) = self.resolve(service)?;
+        explain(Box::pin(jobs::begin(services, service, name))).await
     }
 
     async fn remove_with(&self, name: &str, request: RemovalRequest) -> Result<ServiceRemoval> {
@@ -238,6 +267,18 @@ impl Deployments for ServiceApi {
         explain(run_state::begin_restart(services, service)).await
     }
 
+    async fn search_requests(
+        &self,
+        name: &str,
+        search: &RequestSearch,
+    ) -> Result<BoxStream<'static, Result<RequestEvent>>> {
+        requests::search(self.services()?, name, search.clone())
+    }
+
+    async fn activity(&self, query: &ActivityQuery) -> Result<Activity> {
+        activity::read(&*self.services()?, query).await
+    }
+
     async fn usage(&self, name: &str) -> Result<Vec<ReplicaUsage>> {
         usage::measure(&*self.services()?, &self.identify(name)?).await
     }
@@ -312,13 +353,14 @@ async fn explain<T, E: Into<Error>>(call: impl Future<Output = Result<T, E>>) ->
         .map_err(|error| hints::for_programs(error.into()))
 }
 
-/// Starts the repairs of services, their disk limits and the removal of leftovers, which run until the endpoint stops.
+/// Starts the repairs of services, their jobs, their disk limits and the removal of leftovers, which run until the endpoint stops.
 pub(crate) fn start_duties(services: &Arc<Services>) {
     reconciler::run::<leftovers::Leftovers>(services);
     reconciler::run::<unused_images::UnusedImages>(services);
     reconciler::run::<disk_limits::DiskLimits>(services);
     reconciler::run::<repair::Repairs>(services);
     reconciler::run::<recreation::Recreations>(services);
+    services.site.spawn(jobs::run(Arc::clone(services)));
 }
 
 /// Whether a service has a container, or should have one.

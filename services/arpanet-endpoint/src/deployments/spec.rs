@@ -16,12 +16,15 @@ use super::invalid;
 use crate::decisions::request::ContainerRequest;
 use crate::docker::{Binding, ContainerNameBuf, Endpoints, Json, PENDING_SUFFIX, Settings, labels};
 use crate::files::uploads::Upload;
+use crate::model::calendar::Calendar;
+use crate::model::job::{self, Job};
 use crate::model::{ServiceId, policy};
 use crate::services::revisions::Template;
 use crate::transport::Parameters;
 
 /// The labels that only arpanet2 and Compose write, by the starts of their names.
-const RESERVED_LABELS: [&str; 6] = [
+const RESERVED_LABELS: [&str; 7] = [
+    labels::JOB,
     labels::DISK_LIMIT,
     labels::TIMEOUT,
     labels::COMPOSE_PREFIX,
@@ -78,6 +81,12 @@ impl ValidSpec {
             let hint = "correct this label, or the field of the spec with the same name";
             return Err(invalid(problem, hint));
         }
+        for (name, job) in &valid.spec.jobs {
+            // In the label, a word of the command would complete a short schedule.
+            Calendar::parse(&job.schedule)
+                .map_err(|error| error.context(format!("the job {name}")))?;
+        }
+        Job::all(valid.replica("").labels())?;
         ContainerRequest::new("", valid.replica(""), Parameters::default())?;
         Ok(valid)
     }
@@ -370,6 +379,12 @@ impl ValidSpec {
             set(label::BACKUP_DUMP, backup.dump);
             set(label::BACKUP_LOAD, backup.load);
             set(label::BACKUP_EXCLUDE, backup.exclude);
+        }
+        for (name, own) in &spec.jobs {
+            let name = format!("{}{name}", label::JOB_PREFIX);
+            set(&name, Some(format!("{} {}", own.schedule, own.command)));
+            set(&format!("{name}.{}", job::TIMEZONE), own.timezone.clone());
+            set(&format!("{name}.{}", job::TIMEOUT), own.timeout.clone());
         }
         set(
             labels::DISK_LIMIT,

@@ -124,6 +124,7 @@ async fn derive(
         (revision.template, revision.generation) = (store::digest(&json!(template)), labels::now());
         revision.variant = template.variant(site, desired, &revision).await;
     }
+    revision.notes.has_jobs = template.has_jobs();
     revision.notes.changes = desired.current().map(|_| abbreviate(changes));
     (revision.notes.rollback_to, revision.notes.has_failed) =
         (Some(version.revision.number), false);

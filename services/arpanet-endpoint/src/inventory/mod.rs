@@ -13,6 +13,8 @@ mod discovered;
 mod downtime;
 pub(crate) mod duplicates;
 mod engine_health;
+pub(crate) mod job_ledger;
+pub(crate) mod job_runs;
 pub(crate) mod known_data;
 pub(crate) mod last_seen;
 mod local;
@@ -46,6 +48,7 @@ use tokio::sync::{Notify, watch};
 use self::crashes::Crashes;
 use self::desired::copies::OwnCopies;
 use self::engine_health::EngineHealth;
+use self::job_ledger::JobLedger;
 use self::last_seen::LastSeen;
 use self::local::LocalInventory;
 use self::queue::Queue;
@@ -143,6 +146,7 @@ pub(crate) struct Touched {
 pub(crate) struct Inventories {
     pub(crate) site: Arc<Site>,
     pub(crate) claims: Claims,
+    pub(crate) jobs: JobLedger,
     /// Reports a change of the members or of this node's inventory, and an [urgent](node_files::is_urgent) change of another inventory.
     ///
     /// It omits the dozens of changes that each deploy makes on other nodes, so that idle tasks do not run for them.
@@ -210,6 +214,7 @@ impl Inventories {
         let now = history::now().as_millis().try_into().unwrap_or_default();
         let inventories = Arc::new(Self {
             claims: Claims::open(directory).await?,
+            jobs: JobLedger::open(directory).await?,
             major_changes: watch::Sender::default(),
             spares_changed: Notify::new(),
             joined: inventory.info.as_ref().map_or(now, |info| info.joined),

@@ -212,7 +212,7 @@ pub(super) fn is_urgent(old: &Inventory, new: &Inventory) -> bool {
     urgent_parts(old) != urgent_parts(new) || old.containers.values().any(must_not_fail_over)
 }
 
-/// Returns all but the containers without data, the kept networks, the tags, and the desired states of Compose.
+/// Returns all but the containers without data, the kept networks, the tags, and the desired states of Compose without jobs.
 fn urgent_parts(inventory: &Inventory) -> impl PartialEq {
     #[rustfmt::skip]
     let Inventory {
@@ -220,7 +220,8 @@ fn urgent_parts(inventory: &Inventory) -> impl PartialEq {
     } = inventory;
     // Only the services of `apply` are repaired, so only their earlier states could bring a container back.
     let mut repaired = Vec::from_iter(desired.values());
-    repaired.retain(|state| state.is_enforced());
+    // An earlier state could also run a job of a stopped service.
+    repaired.retain(|state| state.is_enforced() || state.has_jobs());
     let with_data = Vec::from_iter(containers.values().filter(|known| known.data.is_some()));
     let data = (with_data, volumes, paths, transfers, lost_data);
     let commands = (removals, stops, volume_removals, settled, repaired);

@@ -55,6 +55,11 @@ pub trait EngineHost: std::fmt::Debug + Send + Sync {
         None
     }
 
+    /// Returns the time since 1970 by which jobs are due. The default is that of the system's clock.
+    fn now(&self) -> Duration {
+        super::history::now()
+    }
+
     /// Whether the engine could bind the port of the host.
     fn is_port_free(&self, port: PublishedPort) -> bool;
 

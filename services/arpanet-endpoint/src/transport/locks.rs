@@ -79,6 +79,9 @@ pub(crate) enum ClusterLock {
     /// Containers with different home nodes can request the same port of ingress.
     #[display("ingress {_0}")]
     Ingress(PublicPort),
+    /// One node creates the container for the due run of this job.
+    #[display("job {_0}")]
+    Job(String),
     /// One node generates the password of the backups.
     #[display("backup password")]
     BackupPassword,
@@ -101,10 +104,14 @@ pub(crate) enum LocalLock<'a> {
     Work(&'a str),
     /// A task changes the staging volumes with this id.
     Transfer(&'a str),
+    /// A task copies the log with this id into the store.
+    Log(&'a str),
     /// A task drains and stops the container with this id.
     Retirement(&'a ContainerId),
     /// The container with this id is withdrawn while a task has a reference to the mutex. No task locks it.
     Withdrawal(&'a ContainerId),
+    /// No job of this project starts while a task has a reference to the mutex. No task locks it.
+    JobPause(&'a str),
     /// A client of this node restarts a container of this service or group.
     Restart(&'a str),
     /// A task starts a container with this port of its home node.

@@ -8,8 +8,9 @@ use arpanet_core::label;
 
 use super::survey::Survey;
 use crate::docker::{Json, Labels, Settings, labels};
-use crate::error::{Error, Result};
-use crate::model::{AnyContainer, ServiceId, policy};
+use crate::error::{Error, Fault, Result};
+use crate::model::job::{self, Job};
+use crate::model::{AnyContainer, Capability, ServiceId, policy};
 
 const PREFIX: &str = "arpanet.";
 /// The labels that the endpoint puts on volumes and networks, by the starts of their names. Tools copy them.
@@ -53,11 +54,23 @@ pub(super) fn check_container(survey: &Survey, planned: &Settings) -> Result<()>
     let problem = find_missing_condition(survey, &own);
     if problem.is_none() {
         super::backups::check_restorable(request)?;
+        check_jobs(survey).map_err(|error| error.context(request.shown_name()))?;
     }
     match problem.or_else(|| find_runtime_problem(own, planned.labels())) {
         Some(problem) => refuse(problem),
         None => Ok(()),
     }
+}
+
+/// Fails if the label of a job is invalid, or some node would not take part in its schedule.
+fn check_jobs(survey: &Survey) -> Result<()> {
+    if Job::all(survey.request.labels())?.is_empty()
+        || survey.nodes.all_have(Capability::OPERATIONS)
+    {
+        return Ok(());
+    }
+    Err(Error::new(Fault::Unsupported, "a node is too old for jobs")
+        .with_hint("run arpanet2 upgrade on each node; arpanet2 status lists their versions"))
 }
 
 /// Fails if a new volume or network has a label for arpanet2, which reads only those of containers.
@@ -114,11 +127,18 @@ fn find_missing_condition(survey: &Survey, own: &BTreeMap<String, String>) -> Op
     let has_check = || has(label::CHECK) || survey.image.has_engine_check_with(&request.settings);
     let is_replaced = policy::replaces_members(all_labels) == Ok(true);
     let backup_option = BACKUP_OPTIONS.into_iter().find(|name| has(name));
+    let job = job::label_names(all_labels).find(|name| has(name));
+    let is_in_project = ServiceId::of("", all_labels).project().is_some();
     let (name, condition) = if let Some(name) = backup_option.filter(|_| !has(label::BACKUP)) {
         let condition = format!(
             "without {}, such as daily, or off for backups only on request",
             label::BACKUP
         );
+        (name, condition)
+    } else if let Some(name) = job.filter(|_| !is_in_project) {
+        (name, "outside of Compose and the service API".to_owned())
+    } else if let Some(name) = job.filter(|_| request.workload().serves_own_host()) {
+        let condition = "on a global service, because a job runs once in the cluster".to_owned();
         (name, condition)
     } else if matches!(policy::restart_delay(all_labels), Ok(Some(_))) && !has_check() {
         let condition = format!("without a healthcheck or the label {}", label::CHECK);

@@ -60,6 +60,8 @@ pub const TRANSFER: &str = "arpanet.placement.transfer";
 pub const SPEC: &str = "arpanet.spec";
 /// The seconds after which a command of the service API is stopped.
 pub const TIMEOUT: &str = "arpanet.timeout";
+/// The name of the job whose run the container is.
+pub const JOB: &str = "arpanet.run-of-job";
 /// The [disk space](arpanet_core::deployment::ServiceSpec::disk_bytes) that a service of `apply` may use on a node, in bytes.
 pub const DISK_LIMIT: &str = "arpanet.disk-limit";
 
@@ -97,7 +99,7 @@ pub const READ: &[&str] = &[
     PORTS, label::PUBLISHED, label::PORTS_OF, REPLACES, FORMER_IDS, label::MODE, label::FAILOVER, label::UNHEALTHY, label::DISPOSABLE, label::SOCKET, label::UPDATE,
     label::SHAREABLE, label::UPDATE_MONITOR, label::PROXY, label::BACKUP, DISK_LIMIT, label::LEADER, label::GROUP_REPLACE,
     label::UPDATE_TIMEOUT, label::HOME, label::NODE, IMAGE, HOOK, DEPENDS_ON, label::INGRESS, label::SERVICE, label::GROUP, label::NET,
-    label::IP, label::PORT, label::PLUGIN, TIMEOUT, WORKING_DIR, CONFIG_FILES,
+    label::IP, label::PORT, label::PLUGIN, TIMEOUT, JOB, WORKING_DIR, CONFIG_FILES,
     label::PLACEMENT, label::FORMER_ADDRESSES, FILES, REQUEST, SIDECARS, CRASH, SPEC, label::URL, label::URLS, label::CADDY, label::PROTOCOL, label::STICKY,
     label::BACKUP_PAUSE, label::BACKUP_KEEP, label::BACKUP_DUMP, label::BACKUP_LOAD, label::BACKUP_EXCLUDE,
 ];

@@ -7,6 +7,7 @@ use std::time::Duration;
 use arpanet_core::{NodeAddr, label};
 use serde::{Deserialize, Serialize};
 
+use super::calendar::Calendar;
 use super::{AnyContainer, ServiceId};
 use crate::docker::Labels;
 use crate::error::{Error, Result};
@@ -62,10 +63,11 @@ impl Schedule {
 
     /// Returns when the backup after one is due, in seconds since 1970.
     pub fn next_after(self, last: u64) -> u64 {
-        match self.time_of_day {
-            Some(time) => last + DAY - (last + DAY - time) % DAY,
-            None => last + self.interval,
-        }
+        let by_calendar = self.time_of_day.and_then(|time| {
+            let daily = format!("{} {} * * *", time % HOUR / MINUTE, time / HOUR);
+            Calendar::parse(&daily).ok()?.next_after(last)
+        });
+        by_calendar.unwrap_or(last + self.interval)
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
 
 use arpanet_core::cluster::CallStream;
 use arpanet_core::runtime::{ContainerSpec, PublishedPort};
@@ -37,6 +38,8 @@ pub struct Host {
     pub is_hidden: watch::Sender<bool>,
     /// Whether its endpoint starts with the sockets for restricted access, which earlier releases lack.
     pub has_restricted_sockets: bool,
+    /// The time and the bytes for which its endpoint keeps logs after its next start. `None` for the defaults.
+    pub kept_logs: Option<(std::time::Duration, u64)>,
     /// The directory with the files of its endpoint and of its engine.
     pub state_dir: TempDir,
     /// Gives the engine the networks of the cluster.
@@ -53,6 +56,7 @@ impl Host {
             node: None,
             is_hidden: watch::Sender::new(false),
             has_restricted_sockets: true,
+            kept_logs: None,
             state_dir: state_dir.unwrap(),
             network_follower: None,
         };
@@ -293,6 +297,13 @@ impl EngineHost for FakeHost {
                 lines.collect()
             });
         Box::pin(async { table })
+    }
+
+    fn now(&self) -> Duration {
+        match self.engine.state().clock {
+            Some((time, since)) => time + since.elapsed(),
+            None => SystemTime::UNIX_EPOCH.elapsed().unwrap(),
+        }
     }
 
     fn is_port_free(&self, port: PublishedPort) -> bool {

@@ -36,6 +36,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::io::DuplexStream;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub use self::ailments::Ailment;
@@ -80,6 +81,8 @@ pub struct EngineState {
     behaviours: BTreeMap<String, TestImage>,
     /// How far the clock of its host is behind.
     pub clock_delay: Duration,
+    /// A time since 1970 that the clock of its host has shown, and the virtual time of that. With `None`, jobs follow the real clock.
+    pub clock: Option<(Duration, Instant)>,
     /// The volumes as the API returns them, by name.
     pub volumes: BTreeMap<String, Value>,
     /// The lines that containers have written, by the name of a volume or by a path.
@@ -152,6 +155,7 @@ impl FakeEngine {
             images: images::built_in(),
             behaviours: BTreeMap::new(),
             clock_delay: Duration::ZERO,
+            clock: None,
             volumes: BTreeMap::new(),
             content: BTreeMap::new(),
             volume_bytes: BTreeMap::new(),

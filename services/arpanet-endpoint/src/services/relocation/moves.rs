@@ -15,7 +15,7 @@ use crate::decisions::fit::Host;
 use crate::decisions::moves::{Move, MoveCandidate, Planner};
 use crate::docker::{ContainerId, ContainerIdBuf, PENDING_SUFFIX};
 use crate::error::{Error, Result};
-use crate::inventory::Inventories;
+use crate::inventory::{Inventories, job_runs};
 use crate::model::{AnyContainer, Generation, Order, Place};
 use crate::services::recipe::Arrival;
 use crate::services::replacement::driver::Driver;
@@ -46,6 +46,12 @@ pub(crate) async fn move_containers(
     let site = &inventories.site;
     if let MoveGoal::Ports { node, home } = request.goal {
         return hand_over_ports(site, node, home, request.dry_run).await;
+    }
+    if let MoveGoal::Evacuate { node, .. } = request.goal
+        && !request.dry_run
+    {
+        // The plan refuses a run that takes longer.
+        job_runs::wait_on(site, node).await;
     }
     let locks = BTreeSet::from_iter((!request.dry_run).then_some(ClusterLock::Moves));
     let busy = |_| {

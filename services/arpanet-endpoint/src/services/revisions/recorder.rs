@@ -146,6 +146,7 @@ async fn capture(
     revision.notes.changes = template
         .changes(site, &desired, &revision, desired.current())
         .await;
+    revision.notes.has_jobs = template.has_jobs();
     revision.notes.is_job = is_awaited(service, nodes.containers()) || is_completed_job(source);
     Ok(revision)
 }

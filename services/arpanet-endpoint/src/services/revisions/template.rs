@@ -15,7 +15,7 @@ use crate::error::Result;
 use crate::files::FileBundle;
 use crate::files::uploads::{self, Upload};
 use crate::model::{
-    AnyContainer, Dependencies, DesiredState, OriginalRequest, Pull, StoredRevision, Workload,
+    AnyContainer, Dependencies, DesiredState, OriginalRequest, Pull, StoredRevision, Workload, job,
     means,
 };
 use crate::services::hooks::{self, Hook};
@@ -114,6 +114,10 @@ impl Template {
             spec: None,
             registries: Vec::new(),
         })
+    }
+
+    pub(crate) fn has_jobs(&self) -> bool {
+        job::label_names(self.settings.labels()).next().is_some()
     }
 
     /// Returns the settings of the replica with this number and name.

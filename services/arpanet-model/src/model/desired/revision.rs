@@ -59,6 +59,9 @@ pub struct RevisionNotes {
     /// Whether `keep_stopped` has stored this revision, and no start has succeeded since. This is not part of a [`Revision`].
     #[serde(skip_serializing_if = "is_default")]
     pub is_untried: bool,
+    /// Whether its template has the labels of [jobs](crate::model::job). This is not part of a [`Revision`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_jobs: bool,
     /// Whether a command has requested another version for its group while this member was missing. This is not part of a [`Revision`].
     #[serde(skip_serializing_if = "is_default")]
     pub has_missed_version: bool,

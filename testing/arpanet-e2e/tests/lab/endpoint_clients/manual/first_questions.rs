@@ -1,16 +1,14 @@
-//! The guides on small clusters, secrets, nightly jobs and metrics.
+//! The guides on small clusters, secrets and metrics.
 
 use super::{README, Reader, SERVER};
 use crate::deputies::count_deputies;
 use crate::endpoint_clients::project::{Compose, Project, lines};
-use crate::endpoint_clients::shop::Shop;
 use crate::pages::block;
 use crate::test_lab::{SEED, assert_contains};
 use crate::waiting::{TIMEOUT, wait_for, wait_for_eq, wait_for_success, wait_for_within};
 
 const SMALL_CLUSTERS: &str = include_str!("../../../../../../docs/guides/small-clusters.md");
 const SECRETS: &str = include_str!("../../../../../../docs/guides/secrets.md");
-const JOBS: &str = include_str!("../../../../../../docs/guides/jobs.md");
 const METRICS: &str = include_str!("../../../../../../docs/guides/metrics.md");
 
 #[arpanet_live::needs(docker, current-docker, clients)]
@@ -134,45 +132,6 @@ fn secrets_of_a_job_reach_each_replica() {
 #[test]
 fn compose_5_passes_secrets() {
     passes_secrets(Compose::V5);
-}
-
-#[arpanet_live::needs(docker, current-docker, clients)]
-#[test]
-fn a_nightly_dump_from_another_node_restores_the_database() {
-    let shop = Shop::new(Compose::V2);
-    shop.run("node1", "docker compose up -d --build --wait web");
-    shop.order("node1", "apples");
-    // The hosts of a lab share these directories with the machine.
-    let directory = shop.path("").display().to_string();
-    let page = JOBS
-        .replace("/srv/shop", &directory)
-        .replace("/usr/local/bin/", &directory);
-    write(&shop, "shop-nightly", block(&page, "sh script"));
-    let (_, job) = block(&page, "cron").split_once(" root ").unwrap();
-    let job = format!("chmod +x shop-nightly; cd /; unset DOCKER_HOST; {job}");
-    shop.run(
-        "node2",
-        "mkdir backups; touch -d '20 days ago' backups/old.sql",
-    );
-    assert_eq!(shop.run("node2", &job), "VACUUM");
-    let dump = shop.run("node2", "ls backups");
-    assert!(
-        dump.starts_with("20") && dump.lines().count() == 1,
-        "{dump}"
-    );
-
-    shop.run("node2", "docker compose stop db");
-    assert!(!shop.try_run("node2", &job).is_success());
-    shop.run(
-        "node1",
-        "docker compose down -v; docker compose up -d --wait db",
-    );
-    shop.run(
-        "node2",
-        &block(&page, "sh restore").replace("2027-01-03.sql", &dump),
-    );
-    let query = "docker compose exec -T db psql -At -U postgres -c 'select item from orders'";
-    assert_eq!(shop.run("node3", query), "apples");
 }
 
 /// Creates the images of the guide from the programs of this machine.

@@ -1,0 +1,134 @@
+//! Runs the jobs of services. `docs/contributing/architecture/jobs.md` explains the design.
+//!
+//! The [`scheduler`] of any node finds a run that is due, and [`launch`] creates its container and its claim. The [`runner`] of the
+//! container's node starts it, and stores its result.
+
+pub(crate) mod launch;
+mod request;
+mod runner;
+mod scheduler;
+
+use std::collections::BTreeMap;
+
+use arpanet_core::job::JobStatus;
+
+pub(super) use self::request::begin;
+pub(crate) use self::runner::leave;
+pub(super) use self::scheduler::run;
+use crate::error::{Error, Result};
+use crate::inventory::job_ledger::{self, NO_MAJORITY, split_id};
+use crate::model::job::Job;
+use crate::model::job_record::KnownJob;
+use crate::model::{ContainerSummary, DesiredState, ServiceId};
+use crate::services::Services;
+use crate::services::revisions::custody;
+
+const RESTORING: &str = "a restore in its project has not ended";
+
+/// Fails while any data of the service's project is incomplete. Unlike the [pause](crate::inventory::job_runs::pause) of a restore, this outlasts a crash.
+fn check_no_restore(services: &Services, service: &ServiceId) -> Result<()> {
+    let (site, inventories) = (&services.site, &services.inventories);
+    let holders = site.backups.iter().flat_map(|catalog| catalog.holders());
+    for (name, holder) in holders {
+        if holder.restoring.is_some()
+            && ServiceId::from_name(&name).project() == service.project()
+            && !inventories.is_given_up(&holder)
+        {
+            return Err(Error::conflict(RESTORING).with_hint("wait for its end"));
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless the current revision of a service may get a run now.
+fn check_can_run(services: &Services, desired: &DesiredState) -> Result<()> {
+    let (service, nodes) = (desired.service(), services.site.nodes());
+    check_no_restore(services, &service)?;
+    let replicas = services.inventories.replicas_of(&nodes, &service);
+    let is_current = |known: &&ContainerSummary| {
+        known.has_replica_name() && !known.is_unstarted() && !desired.is_outdated(*known)
+    };
+    // The next revision can have converted the data.
+    let has_other_writer = |known: &&ContainerSummary| {
+        known.is_running && known.has_exclusive_data() && desired.is_outdated(*known)
+    };
+    if desired.is_stopped() {
+        Err(Error::conflict(format!("{service} is stopped")).with_hint("start it first"))
+    } else if replicas.iter().any(has_other_writer)
+        || !(replicas.is_empty() || replicas.iter().any(is_current))
+    {
+        Err(
+            Error::conflict(format!("a deploy of {service} has not ended"))
+                .with_hint("wait for its end, or deploy the service again"),
+        )
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether a service is stopped. `None` during a deploy, which can stop it for a moment.
+fn is_stopped(services: &Services, desired: &DesiredState) -> Option<bool> {
+    let (service, nodes) = (desired.service(), services.site.nodes());
+    let is_replaced = |known: &&ContainerSummary| {
+        let is_live = nodes
+            .container(&known.id)
+            .is_some_and(|(node, _)| node.engine.is_some());
+        is_live && (!known.has_replica_name() || known.is_unstarted())
+    };
+    let is_changing = desired.pending().is_some()
+        || services
+            .inventories
+            .replicas_of(&nodes, &service)
+            .iter()
+            .any(is_replaced)
+        || check_no_restore(services, &service).is_err();
+    (!is_changing).then(|| desired.is_stopped())
+}
+
+/// Reads the jobs of a service from the template of its current revision, and stores them in the ledger.
+async fn learn(services: &Services, desired: &DesiredState) -> Result<()> {
+    let (site, ledger, service) = (
+        &services.site,
+        &services.inventories.jobs,
+        desired.service(),
+    );
+    let mut all = BTreeMap::new();
+    if let Some(revision) = desired.current().filter(|_| desired.has_jobs()) {
+        let is_stopped = is_stopped(services, desired);
+        let template = custody::load_template(site, &service, revision).await?;
+        for (name, job) in Job::all(template.settings.labels())? {
+            let id = format!("{service}/{name}");
+            let was_stopped = ledger.known(&id).map(|known| known.is_stopped);
+            let known = KnownJob {
+                timetable: job.timetable,
+                removed_at: desired.removed_at(),
+                is_stopped: is_stopped.or(was_stopped).unwrap_or(desired.is_stopped()),
+                since: site.host.now().as_secs(),
+            };
+            all.insert(id, known);
+        }
+    }
+    if services.inventories.desired(&service).current() != desired.current() {
+        return Err(
+            Error::conflict(format!("a deploy has just changed {service}"))
+                .with_hint("repeat the command"),
+        );
+    }
+    ledger.define(site, &service, all).await
+}
+
+pub(super) fn list(services: &Services) -> Vec<JobStatus> {
+    let (site, inventories) = (&services.site, &services.inventories);
+    let (ledger, now) = (&inventories.jobs, inventories.jobs.now(site).as_secs());
+    let describe = |id: String| {
+        let (known, desired) = (ledger.known(&id)?, inventories.desired(&split_id(&id).0));
+        let obstacle = match job_ledger::has_majority(site) {
+            true => check_can_run(services, &desired)
+                .err()
+                .map(|error| error.message),
+            false => Some(NO_MAJORITY.to_owned()),
+        };
+        (desired.has_jobs()).then(|| ledger.record(&id).describe(&id, &known, now, obstacle))
+    };
+    ledger.ids().into_iter().filter_map(describe).collect()
+}

@@ -1,0 +1,103 @@
+//! Jobs on a schedule, with real engines and the real clock.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::HOSTS;
+use super::shop::Shop;
+use crate::pages::block;
+use crate::test_lab::assert_contains;
+use crate::waiting::{wait_for, wait_for_within};
+
+const GUIDE: &str = include_str!("../../../../../docs/guides/jobs.md");
+/// Two scheduled times.
+const RUN_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// The entrypoint ignores its arguments, and the secret is a file of the first host.
+const COMPOSE_FILE: &str = r#"
+name: shop
+services:
+  web:
+    image: arpanet2-lab
+    entrypoint: [sh, -c, "sleep 9000"]
+    init: true
+    restart: unless-stopped
+    scale: 3
+    ports: ["8080:80"]
+    environment: {GREETING: hello}
+    secrets: [key]
+    labels:
+      arpanet.job.tick: '* * * * * echo "$$GREETING $$(cat /run/secrets/key) $$(date +%H:%M)"'
+      arpanet.job.fails: "@yearly sh -c 'echo 100% broken >&2; exit 7'"
+      GUIDE
+secrets:
+  key: {file: key.txt}
+"#;
+
+/// Waits for a successful run of `tick` after a scheduled time, and returns it.
+fn wait_for_tick(shop: &Shop, host: &str, after: u64) -> Value {
+    let last_run = || {
+        let jobs: Value = serde_json::from_str(&shop.run(host, "arpanet2 jobs --json")).unwrap();
+        let mut all = jobs.as_array().unwrap().iter();
+        (all.find(|job| job["name"] == "tick")).map_or(Value::Null, |job| job["last"].clone())
+    };
+    let is_new =
+        |run: &Value| run["outcome"] == "succeeded" && run["scheduled"].as_u64() > Some(after);
+    wait_for_within("a run of the job", RUN_TIMEOUT, last_run, is_new);
+    last_run()
+}
+
+fn a_job_of_each_minute_outlasts_the_node_that_ran_it(shop: &Shop) {
+    let label = block(GUIDE, "yaml").lines().last().unwrap().trim();
+    let file = COMPOSE_FILE.replace("GUIDE", label);
+    std::fs::write(
+        shop.path("compose.yaml"),
+        file.replace("@yearly", "0 25 * * *"),
+    )
+    .unwrap();
+    shop.run("node1", "echo apples >key.txt");
+    let refused = shop.try_run("node1", "docker compose up -d 2>&1");
+    assert!(!refused.is_success());
+    assert_contains(&refused.out, &["arpanet.job.fails", "is not a valid hour"]);
+    std::fs::write(shop.path("compose.yaml"), file).unwrap();
+    shop.run("node1", "docker compose up -d");
+
+    let failed = shop.run("node2", "arpanet2 jobs run shop/web/fails 2>&1 || echo $?");
+    assert_eq!(failed, "100% broken\n7");
+    assert_contains(
+        &shop.run("node3", "arpanet2 jobs"),
+        &["shop/web/invoices", "failed with 7"],
+    );
+    let status = shop.run("node3", "arpanet2 status --check 2>&1 || echo degraded");
+    assert_contains(&status, &["the job shop/web/fails has failed", "degraded"]);
+
+    let first = wait_for_tick(shop, "node1", 0);
+    let container = first["container"].as_str().unwrap();
+    let has_run = |log: &String| log.contains(container) && log.contains("hello apples");
+    let is_removed = |names: &String| !names.contains(container);
+    wait_for(
+        "its removal",
+        || shop.run("node1", "docker ps -a"),
+        is_removed,
+    );
+    wait_for(
+        "its output",
+        || shop.run("node1", "arpanet2 logs shop/web"),
+        has_run,
+    );
+
+    let index = first["node"].as_str().unwrap()[2..]
+        .parse::<usize>()
+        .unwrap()
+        - 1;
+    shop.lab.power_off(HOSTS[index]);
+    let second = wait_for_tick(
+        shop,
+        HOSTS[(index + 1) % 3],
+        first["scheduled"].as_u64().unwrap(),
+    );
+    assert_ne!(second["node"], first["node"]);
+}
+
+test_each_compose!(a_job_of_each_minute_outlasts_the_node_that_ran_it);

@@ -51,6 +51,8 @@ pub struct JobRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     pub run: JobRun,
+    /// Whether a caller waits for its output. Such a run needs no scheduled time.
+    pub is_requested: bool,
     /// In seconds.
     pub timeout: Option<u64>,
     /// Identifies the one process of the agent that may start the container.
@@ -104,8 +106,8 @@ impl JobRecord {
         self.settled = self.settled.max(end);
     }
 
-    /// Grants a claim unless a run is open. Its run stands for the last time that is due; only a run on request needs none.
-    pub fn grant(&mut self, mut claim: Claim, is_requested: bool, now: u64) {
+    /// Grants a claim unless a run is open. Its run stands for the last time that is due.
+    pub fn grant(&mut self, mut claim: Claim, now: u64) {
         let has_run =
             (self.last.as_ref()).is_some_and(|last| last.container == claim.run.container);
         if has_run || self.claim.is_some() {
@@ -121,7 +123,7 @@ impl JobRecord {
             };
             self.skip_until(last - 1, &cause);
             claim.run.scheduled = Some(last);
-        } else if !is_requested {
+        } else if !claim.is_requested {
             return;
         }
         // Only a user knows that the earlier clock was wrong, and not the present one.
@@ -134,8 +136,14 @@ impl JobRecord {
 
     /// Stores the result of a run. It replaces the verdict that the run is lost.
     pub fn finish(&mut self, run: &JobRun) {
-        if self.claim_of(&run.container).is_some() {
-            self.claim = None;
+        if let Some(claim) = self
+            .claim
+            .take_if(|claim| claim.run.container == run.container)
+        {
+            // No process can start the container any more, so its time is due again.
+            if claim.starter.is_none() && self.settled == claim.run.started {
+                self.settled = claim.run.scheduled.map_or(self.settled, |time| time - 1);
+            }
             self.skip_until(run.ended.unwrap_or_default(), OVERLAP);
         } else if (self.last.as_ref()).is_none_or(|last| last.container != run.container) {
             return;

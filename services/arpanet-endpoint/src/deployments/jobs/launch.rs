@@ -61,6 +61,7 @@ pub(crate) async fn create(
     Ok(Claim {
         run: JobRun::new(created.engine.node, name, 0),
         timeout: job.timeout.map(|time| time.as_secs()),
+        is_requested: false,
         starter: None,
         is_unattended: false,
     })
@@ -132,7 +133,8 @@ pub(super) async fn launch(
     let Some(revision) = desired.current() else {
         return Ok(None);
     };
-    let claim = Box::pin(create(services, id, revision)).await?;
+    let mut claim = Box::pin(create(services, id, revision)).await?;
+    claim.is_requested = is_requested;
     // The copy of an image can take minutes.
     let desired = inventories.desired(&desired.service());
     let is_current = desired
@@ -141,7 +143,7 @@ pub(super) async fn launch(
         && check_can_run(services, &desired).is_ok();
     let change = |record: &mut JobRecord, consensus: &Consensus| {
         if is_current && consensus.generation <= desired.generation() {
-            record.grant(claim.clone(), is_requested, consensus.now);
+            record.grant(claim.clone(), consensus.now);
         }
     };
     // After an error, the container stays, because its claim might take effect.

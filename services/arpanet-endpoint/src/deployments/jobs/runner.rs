@@ -12,8 +12,10 @@ use crate::deployments::command;
 use crate::docker::{Container, Json, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::job_ledger::{self, Consensus, split_id};
+use crate::model::ContainerSummary;
 use crate::model::job_record::{Claim, JobRecord};
 use crate::services::Services;
+use crate::transport::history;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,10 +25,17 @@ const ISOLATION_TIME: Duration = Duration::from_secs(60);
 const ORPHAN_TIME: Duration = Duration::from_secs(10);
 /// The time in which the caller of a run opens its output.
 const READING_TIME: Duration = Duration::from_secs(10);
+/// The time in which a new container gets its claim, unless its creator has failed.
+const CLAIM_TIME: Duration = Duration::from_secs(2 * 60);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// An engine reports this exit code for a container that has ended without it, as in a power cut.
 const UNKNOWN_EXIT: i32 = 255;
-const REVOKED: &str = "it was stopped, because the other nodes had given it up";
+
+/// Whether the container of a run does not run, and is too old to wait for its claim.
+pub(super) fn is_leftover(known: &ContainerSummary) -> bool {
+    let created = Duration::from_secs(known.created.try_into().unwrap_or_default());
+    !known.is_running && history::now() > created + CLAIM_TIME
+}
 
 /// Brings the run in the container with this name to its end.
 pub(super) async fn follow(services: Arc<Services>, id: String, name: String) {
@@ -78,6 +87,12 @@ impl Runner<'_> {
         (self.services.inventories.jobs.now(&self.services.site)).as_secs()
     }
 
+    fn is_leftover(self) -> bool {
+        let inventory = self.services.site.inventory();
+        (inventory.containers.values())
+            .any(|known| known.name.as_str() == self.name && is_leftover(known))
+    }
+
     async fn complete(self) -> Result<()> {
         let (engine, inventories) = (&self.services.site.local, &self.services.inventories);
         let container = engine.inspect(self.name).await.unless(Fault::NotFound)?;
@@ -102,14 +117,16 @@ impl Runner<'_> {
             Err(error) if is_new => return Err(error),
             Err(error) => (inventories.jobs.record(self.id), Err(error)),
         };
-        let run = match (record.claim_of(self.name).cloned(), container) {
+        let claim = record.claim_of(self.name).cloned();
+        let is_requested = claim.as_ref().is_some_and(|claim| claim.is_requested);
+        let run = match (claim, container) {
             (Some(claim), Some(container)) => self.execute(claim, &container, doubt).await?,
             (Some(claim), None) => failed(
                 claim.run,
                 "its container was removed, so its result is unknown",
             ),
             // Its claim can still arrive.
-            (None, _) if is_new => return Ok(()),
+            (None, _) if is_new && !self.is_leftover() => return Ok(()),
             (None, _) => {
                 return doubt.and(launch::remove(self.services, self.name, engine.node).await);
             }
@@ -125,7 +142,7 @@ impl Runner<'_> {
         while inventories.change_job(self.id, finish).await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
-        if run.scheduled.is_none() {
+        if is_requested {
             sleep(READING_TIME).await;
         }
         launch::remove(self.services, self.name, engine.node).await
@@ -225,7 +242,7 @@ impl Runner<'_> {
             } else if deployed.elapsed() >= ORPHAN_TIME {
                 return Ok("it was stopped, because its service was removed");
             } else if record.claim_of(self.name).is_none() && record.settled > started {
-                return Ok(REVOKED);
+                return Ok("it was stopped, because the other nodes had given it up");
             }
         }
     }

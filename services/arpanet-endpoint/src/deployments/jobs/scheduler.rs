@@ -131,7 +131,7 @@ fn local_runs(services: &Services) -> Vec<(String, String)> {
         let name = known.labels().get(labels::JOB);
         if !name.is_empty()
             && state::is_command(known)
-            && known.is_running
+            && (known.is_running || runner::is_leftover(known))
             && let Some(service) = ServiceId::declared(known.labels())
         {
             runs.push((format!("{service}/{name}"), known.name.to_string()));

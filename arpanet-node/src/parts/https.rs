@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::SystemTime;
 
 use arpanet_client::https::HttpsStatus;
 use arpanet_core::cluster::{ClusterBuilder, SubsystemContext};
@@ -122,6 +123,10 @@ impl Services for NodeDeployments {
 
     fn store_requests(&self, requests: Vec<HttpRequest>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move { self.endpoint().await?.store_requests(requests).await })
+    }
+
+    fn note_dropped_requests(&self, until: SystemTime) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.endpoint().await?.note_dropped_requests(until).await })
     }
 
     fn failing_urls(&self) -> BoxFuture<'_, Result<BTreeSet<String>>> {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use arpanet_core::application::ServiceUrl;
 use arpanet_core::cluster::{CallStream, CallTransport};
@@ -254,6 +255,12 @@ impl Endpoint {
     #[doc(hidden)]
     pub async fn store_requests(&self, requests: Vec<HttpRequest>) -> Result<()> {
         Ok(requests::add(&self.api.services, requests).await?)
+    }
+
+    /// Records that the proxy on this node has dropped requests up to a time, so that searches report it.
+    #[doc(hidden)]
+    pub async fn note_dropped_requests(&self, until: SystemTime) -> Result<()> {
+        Ok(requests::note_overflow(&self.api.services, until).await?)
     }
 
     /// Returns the URLs whose responses have mostly been server errors for a minute, if this node has served such responses.

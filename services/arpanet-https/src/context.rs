@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use arpanet_core::application::Applications;
 use arpanet_core::conventions::PROXY_SERVICE;
@@ -30,6 +30,9 @@ pub trait Services: fmt::Debug + Send + Sync {
 
     /// Counts and keeps requests that a replica on this node has served. It fails only while the node starts or stops.
     fn store_requests(&self, requests: Vec<HttpRequest>) -> BoxFuture<'_, Result<()>>;
+
+    /// Records that a replica on this node has dropped requests up to a time.
+    fn note_dropped_requests(&self, until: SystemTime) -> BoxFuture<'_, Result<()>>;
 
     /// Returns the URLs whose responses have mostly been server errors for a minute, if this node has served such responses.
     fn failing_urls(&self) -> BoxFuture<'_, Result<BTreeSet<String>>>;

@@ -1,7 +1,8 @@
 //! `arpanet2 logs NAME --requests`
 
-use arpanet_core::Result;
+use arpanet_core::application::ServiceUrl;
 use arpanet_core::deployment::{RequestEvent, RequestSearch};
+use arpanet_core::{Error, ErrorKind, Result};
 use futures_util::TryStreamExt;
 
 use super::LogsArgs;
@@ -27,6 +28,7 @@ pub(super) async fn run(context: &CommandContext, args: &LogsArgs) -> Result<()>
     (search.grep, search.status) = (args.grep.clone(), args.status.clone());
     let events = client.deployments().search_requests(&name, &search).await;
     let (mut events, mut gaps) = (events.map_err(with_command_hint)?, Gaps::default());
+    let mut is_empty = true;
     while let Some(event) = events.try_next().await? {
         let request = match event {
             RequestEvent::Request(request) => request,
@@ -35,10 +37,14 @@ pub(super) async fn run(context: &CommandContext, args: &LogsArgs) -> Result<()>
                 continue;
             }
         };
+        is_empty = false;
         let time = humantime::format_rfc3339_millis(request.time);
-        let line = match name.contains('/') {
-            true => format!("{time} {request}"),
-            false => format!("{time} {} {request}", request.service),
+        let line = if context.global.json {
+            serde_json::json!(request).to_string()
+        } else if name.contains('/') {
+            format!("{time} {request}")
+        } else {
+            format!("{time} {} {request}", request.service)
         };
         if !write_bytes(std::io::stdout(), (printable(&line) + "\n").as_bytes())? {
             return Ok(());
@@ -47,5 +53,15 @@ pub(super) async fn run(context: &CommandContext, args: &LogsArgs) -> Result<()>
     if args.follow {
         print_message(format!("{name} was removed"));
     }
-    gaps.check()
+    gaps.check()?;
+    let is_selected = |url: &ServiceUrl| {
+        let project = url.service.split('/').next().unwrap_or_default();
+        url.service.eq_ignore_ascii_case(&name) || project.eq_ignore_ascii_case(&name)
+    };
+    // An empty result would read as one without errors.
+    if is_empty && !args.follow && !client.applications().await?.urls.iter().any(is_selected) {
+        let error = Error::new(ErrorKind::NotFound, format!("{name} has no URL"));
+        return Err(error.with_hint("the cluster logs only the requests for the label arpanet.url"));
+    }
+    Ok(())
 }

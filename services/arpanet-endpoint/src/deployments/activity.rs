@@ -140,7 +140,11 @@ pub(crate) async fn measure_here(services: &Services) -> Vec<ContainerUsage> {
         })
     };
     let names = existing(services, &Selection::default());
-    let running = inventory.containers.values();
+    // Each command has a new name, which would be a new series.
+    let running = inventory
+        .containers
+        .values()
+        .filter(|known| !state::is_command(known));
     let running =
         running.filter(|known| known.is_running && names.contains_key(&service_of(known)));
     let samples =

@@ -15,7 +15,9 @@ use tokio::time::sleep;
 use super::{invalid, not_found, stopped};
 use crate::model::DesiredStates;
 use crate::services::requests::reading::{ListRequests, Range, ReadRequests};
-use crate::services::requests::{self, Position, Selection, has_proxy, is_removed, nanoseconds};
+use crate::services::requests::{
+    self, Loss, Position, Selection, has_proxy, is_removed, nanoseconds,
+};
 use crate::services::{Services, logs};
 use crate::transport::Node;
 
@@ -89,6 +91,8 @@ pub(super) fn search(
         sources: BTreeMap::new(),
         complete_nodes: BTreeSet::new(),
         missing_nodes: BTreeSet::new(),
+        losses: BTreeMap::new(),
+        reported_losses: BTreeSet::new(),
     };
     site.spawn(async move {
         tokio::select! {
@@ -124,41 +128,72 @@ struct Merge {
     complete_nodes: BTreeSet<NodeAddr>,
     /// The nodes whose gap was reported, and that have not responded since.
     missing_nodes: BTreeSet<NodeAddr>,
+    /// The time of the last request that a source lacks, for each cause.
+    losses: BTreeMap<(SourceId, Loss), SystemTime>,
+    reported_losses: BTreeSet<(SourceId, Loss)>,
 }
 
 impl Merge {
     async fn run(&mut self) {
-        let losses = self.list().await;
-        let first = match self.search.tail.take() {
-            Some(count) => self.send_tail(count).await,
-            None => self.search.since,
-        };
-        for (time, gap) in losses.into_iter().filter(|(time, _)| Some(*time) >= first) {
-            let time = humantime::format_rfc3339_seconds(time);
-            let message = format!("{gap} up to {time}, because it had no room for them");
-            self.send_gap(LogGap::new(gap.node, message, true)).await;
+        let mut followed = BTreeMap::new();
+        self.continues(&mut followed);
+        self.list().await;
+        if let Some(count) = self.search.tail.take() {
+            self.send_tail(count).await;
         }
         loop {
+            self.send_losses().await;
             self.send_unread().await;
             if !self.search.follow {
                 return;
             }
             sleep(FOLLOW_INTERVAL).await;
-            // A later owner of the name is another customer.
-            let states = self.selection.states(&self.services);
-            let is_over = |name: &String| is_removed(&states, name, nanoseconds(self.started));
-            if existing(&self.services, &self.selection)
-                .keys()
-                .all(is_over)
-            {
+            if !self.continues(&mut followed) {
                 return;
             }
             self.list().await;
         }
     }
 
-    /// Extends the sources to the present ends of the nodes' files. Returns the times up to which nodes have lost requests.
-    async fn list(&mut self) -> Vec<(SystemTime, LogGap)> {
+    /// Whether one of the followed services still exists, which have the times since when they are known. Adds the new ones.
+    ///
+    /// Without such a service, the name can belong to another customer.
+    fn continues(&self, followed: &mut BTreeMap<String, u64>) -> bool {
+        let now = nanoseconds(SystemTime::now());
+        let states = self.selection.states(&self.services);
+        let names = existing(&self.services, &self.selection);
+        followed
+            .retain(|name, since| names.contains_key(name) && !is_removed(&states, name, *since));
+        let continues = !followed.is_empty();
+        for name in names.into_keys() {
+            followed.entry(name).or_insert(now);
+        }
+        continues
+    }
+
+    /// Reports each cause of a loss in the searched period once.
+    async fn send_losses(&mut self) {
+        for ((id, loss), time) in std::mem::take(&mut self.losses) {
+            if Some(time) < self.search.since || !self.reported_losses.insert((id.clone(), loss)) {
+                continue;
+            }
+            let cause = match loss {
+                Loss::Limit => "they exceeded its limit of size",
+                Loss::Overflow => "its proxy has dropped them while arpanet2 did not read them",
+                Loss::Disk => "it could not write them to its disk",
+                Loss::Settings => "kept_logs_days or kept_logs_mib is 0",
+            };
+            let (node, service) = (self.services.site.nodes().name(id.0), id.1);
+            let time = humantime::format_rfc3339_seconds(time);
+            let message =
+                format!("{node} lacks requests of {service} up to {time}, because {cause}");
+            self.send_gap(LogGap::new(id.0, message, loss != Loss::Disk))
+                .await;
+        }
+    }
+
+    /// Extends the sources to the present ends of the nodes' files.
+    async fn list(&mut self) {
         self.states = self.selection.states(&self.services);
         let nodes = self.services.site.nodes().select(|node| {
             node.takes_part()
@@ -167,7 +202,6 @@ impl Merge {
         });
         let list = |node| requests::ask(node, ListRequests::with(&self.selection));
         let replies = join_all(Vec::from_iter(nodes.iter().map(list))).await;
-        let mut losses = Vec::new();
         for (node, reply) in nodes.iter().zip(replies) {
             let Some(extents) = self.check(node.address, reply).await else {
                 continue;
@@ -175,15 +209,14 @@ impl Merge {
             self.missing_nodes.remove(&node.address);
             self.note_listing(node);
             for (service, extent) in extents {
-                let message = format!("{} lacks requests of {service}", node.name);
-                let gap = LogGap::new(node.address, message, true);
-                losses.extend(extent.lost_until.map(|time| (time, gap)));
-                let source = self.sources.entry((node.address, service));
+                let (id, losses) = ((node.address, service), extent.losses.into_iter());
+                self.losses
+                    .extend(losses.map(|(loss, time)| ((id.clone(), loss), time)));
+                let source = self.sources.entry(id);
                 let source = source.or_insert_with(|| Source::new(&self.search));
                 source.unread.to = extent.end;
             }
         }
-        losses
     }
 
     /// A node stores the last requests of a replica after its end, so one that has had a replica during this search stays in it.
@@ -232,8 +265,8 @@ impl Merge {
             let node = nodes.name(*address);
             let message =
                 format!("a file with requests of {service} on {node} is damaged: {cause}");
-            // A power cut tears the end of a file.
-            self.send_gap(LogGap::new(*address, message, true)).await;
+            self.send_gap(LogGap::new(*address, message, page.is_torn))
+                .await;
         }
         (range.from, range.to) = (page.from, page.to);
         // A node that has just returned might not know of a removal yet.
@@ -242,11 +275,11 @@ impl Merge {
         Some(page.requests)
     }
 
-    /// Sends the last requests, and skips the others. Returns the time from which the result should be complete.
-    async fn send_tail(&mut self, count: usize) -> Option<SystemTime> {
+    /// Sends the last requests, and skips the others.
+    async fn send_tail(&mut self, count: usize) {
         let mut last = Vec::new();
         for id in Vec::from_iter(self.sources.keys().cloned()) {
-            let source = self.sources.get_mut(&id)?;
+            let source = self.sources.get_mut(&id).expect("the id is a key");
             let (mut range, mut missing) = (source.unread.clone(), count);
             (source.unread.from, source.unread.search.tail) = (range.to, None);
             while missing > 0
@@ -258,16 +291,13 @@ impl Merge {
             last.sort_by_key(|request| request.time);
             last.drain(..last.len().saturating_sub(count));
         }
-        let first = match last.len() == count {
-            true => Some(last.first().map_or(self.started, |request| request.time)),
-            false => self.search.since,
-        };
-        // A node that returns must not send all its earlier requests.
-        self.search.since = first;
+        // A node that returns must not send all its earlier requests, and earlier losses do not matter.
+        if last.len() == count {
+            self.search.since = Some(last.first().map_or(self.started, |request| request.time));
+        }
         for request in last {
             let _ = self.events.send(RequestEvent::Request(request)).await;
         }
-        first
     }
 
     /// Gives a source its next requests, if it has any. Returns the time of the first one.

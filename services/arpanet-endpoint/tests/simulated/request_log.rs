@@ -263,6 +263,39 @@ async fn a_noisy_project_loses_only_its_own_requests() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_failed_write_and_a_damaged_file_fail_a_search_and_an_overflow_warns() {
+    let cluster = with_projects().await;
+    fs::write(cluster.hosts[0].state_dir.path().join("requests"), "").unwrap();
+    for host in 0..3 {
+        serve(&cluster, host, SHOP, "/").await;
+    }
+    let file = files(&cluster, 1, SHOP).remove(0);
+    let mut bytes = fs::read(&file).unwrap();
+    bytes[40] ^= 1;
+    fs::write(file, bytes).unwrap();
+    let endpoint = cluster.endpoint(2);
+    endpoint
+        .note_dropped_requests(SystemTime::now())
+        .await
+        .unwrap();
+    let events = endpoint
+        .deployments()
+        .search_requests(SHOP, &RequestSearch::default())
+        .await;
+    let summarize = |event| match event {
+        RequestEvent::Request(request) => request.node.to_string(),
+        RequestEvent::Gap(gap) => format!("{} {}", gap.node, gap.is_expected),
+    };
+    let found: Vec<_> = events
+        .unwrap()
+        .map_ok(summarize)
+        .try_collect()
+        .await
+        .unwrap();
+    assert_eq!(found, ["0.1 false", "0.3 true", "0.2 false", "0.3"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_url_fails_by_the_responses_of_all_proxies() {
     let cluster = start().await;
     let serve_minute = async |host, path, count: u64| {

@@ -6,8 +6,9 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Seek};
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::{Error, ErrorKind, Result};
@@ -15,7 +16,7 @@ use rustix::fs::{FallocateFlags, Mode, OFlags, SeekFrom, fallocate, openat, seek
 use rustix::io::Errno;
 use tokio::time::sleep;
 
-use super::log::{self, FILE, FULL_FILE_PREFIX};
+use super::log::{self, FILE, FULL_FILE_PREFIX, FULL_FILES};
 use super::shared_memory::SharedMemory;
 use crate::context::Context;
 
@@ -57,7 +58,13 @@ pub(crate) async fn run(context: Arc<Context>) {
 
 /// Stores the new requests of a replica. Returns false if some must wait, because the node has just started.
 async fn collect(context: &Context, directory: &SharedMemory) -> Result<bool> {
-    for file in open_files(directory).map_err(failed)? {
+    let files = open_files(directory).map_err(failed)?;
+    if let Some(until) = dropped_until(&files).map_err(failed)?
+        && context.services.note_dropped_requests(until).await.is_err()
+    {
+        return Ok(false);
+    }
+    for file in files {
         let file = Arc::new(file);
         let mut has_more = first_unread(&file).map_err(failed)?.is_some();
         while has_more {
@@ -99,6 +106,16 @@ fn open_files(directory: &SharedMemory) -> io::Result<Vec<File>> {
     }
     files.extend(current);
     Ok(files)
+}
+
+/// Returns the time of the first line if Caddy has all the files that it keeps, and no agent has read any. It has probably deleted earlier ones.
+fn dropped_until(files: &[File]) -> io::Result<Option<SystemTime>> {
+    if files.len() <= usize::from(FULL_FILES) {
+        return Ok(None);
+    }
+    let mut start = [0; 32];
+    files[0].read_at(&mut start, 0)?;
+    Ok(log::time_of(&start))
 }
 
 /// Returns a reader at the first byte after the hole, or `None` if the file ends there.
@@ -150,11 +167,27 @@ fn discard(file: &File, end: u64) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{FileExt, MetadataExt};
+    use std::os::unix::fs::MetadataExt;
 
     use rustix::fs::{MemfdFlags, memfd_create};
 
     use super::*;
+
+    #[test]
+    fn a_full_set_of_unread_files_means_dropped_requests() {
+        let create = |_| {
+            let file = File::from(memfd_create("log", MemfdFlags::CLOEXEC).unwrap());
+            file.write_all_at(b"{\"ts\":7000000000,\"request\":{}}\n", 0)
+                .unwrap();
+            file
+        };
+        let files = Vec::from_iter((0..=FULL_FILES).map(create));
+        let time = SystemTime::UNIX_EPOCH + Duration::from_secs(7);
+        assert_eq!(dropped_until(&files).unwrap(), Some(time));
+        assert_eq!(dropped_until(&files[1..]).unwrap(), None);
+        discard(&files[0], read_batch(&files[0]).unwrap().1).unwrap();
+        assert_eq!(dropped_until(&files).unwrap(), None);
+    }
 
     #[test]
     fn each_whole_line_is_read_until_it_is_discarded_and_then_takes_no_memory() {

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::net::SocketAddrV4;
 use std::sync::LazyLock;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arpanet_core::NodeAddr;
 use arpanet_core::application::ServiceUrl;
@@ -21,7 +21,7 @@ pub(super) const FILE: &str = "requests.log";
 pub(super) const FULL_FILE_PREFIX: &str = "requests-";
 /// Without an agent, the files take 36 of the directory's 64 MiB. Sticky URLs need the other part.
 const FILE_MEBIBYTES: u8 = 4;
-const FULL_FILES: u8 = 8;
+pub(super) const FULL_FILES: u8 = 8;
 const ACCESS_LOGGER: &str = "http.log.access";
 /// Matches the address of a URL or an upstream, with the zone that selects a pool of connections.
 const ADDRESS: &str = r"\b(24[0-7](?:\.\d+){3})(?:%\d+)?(?::\d+)?";
@@ -58,6 +58,11 @@ pub(super) fn config() -> Value {
 pub(super) fn mark(url: &ServiceUrl) -> Value {
     // A late field would be missing if the response is aborted.
     json!({"handler": "log_append", "key": "arpanet_url", "value": url.address, "early": true})
+}
+
+/// Returns the handler that explains the proxy's own redirect, so that it counts as no success of the service.
+pub(super) fn mark_redirect() -> Value {
+    json!({"handler": "log_append", "key": "arpanet_error", "value": "redirect to HTTPS"})
 }
 
 /// Returns the routes that put an error into the line of its request, instead of the container's log. They do not change the response.
@@ -102,6 +107,15 @@ pub(super) fn parse(lines: &[u8], urls: &[ServiceUrl], node: NodeAddr) -> (Vec<H
     (requests, has_unknown_url)
 }
 
+/// Returns the time at the start of a line.
+pub(super) fn time_of(line: &[u8]) -> Option<SystemTime> {
+    let (digits, _) = str::from_utf8(line)
+        .ok()?
+        .strip_prefix(r#"{"ts":"#)?
+        .split_once(',')?;
+    Some(UNIX_EPOCH + Duration::from_nanos(digits.parse().ok()?))
+}
+
 impl Line<'_> {
     fn into_request(self, url: &ServiceUrl, node: NodeAddr) -> HttpRequest {
         let time = UNIX_EPOCH + Duration::from_nanos(self.ts);
@@ -110,11 +124,15 @@ impl Line<'_> {
         request.method = printable(&self.request.method, MAX_TEXT_BYTES);
         request.host = printable(&self.request.host, MAX_TEXT_BYTES);
         request.path = printable(&self.request.uri, MAX_PATH_BYTES);
-        // Go sends 200 if no handler has written a status.
-        request.status = if self.status == 0 { 200 } else { self.status };
-        request.duration_ms = (self.duration / 1000) as f64 / 1000.0;
-        request.error = (self.arpanet_error)
-            .map(|error| printable(&name_services(&error, url), MAX_TEXT_BYTES));
+        // Caddy 2.11.2 writes no final status if the client has left.
+        let has_status = self.status >= 200 || self.status == 101;
+        request.status = if has_status { self.status } else { 499 };
+        request.duration_ms = self.duration.div_ceil(1000) as f64 / 1000.0;
+        request.error = match self.arpanet_error {
+            Some(error) => Some(printable(&name_services(&error, url), MAX_TEXT_BYTES)),
+            // Caddy aborts a response by a panic, which skips its measurement.
+            None => (self.duration == 0).then(|| "the response was cut off".to_owned()),
+        };
         request.was_stopped = url.is_paused || url.running == 0;
         request
     }

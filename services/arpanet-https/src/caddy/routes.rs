@@ -69,7 +69,11 @@ impl Routes {
                     json!({"Location": ["https://{http.request.host}{http.request.uri}"]});
                 let redirect =
                     json!({"handler": "static_response", "status_code": 308, "headers": location});
-                routes.push(route_of(url, matcher(url), vec![redirect]));
+                routes.push(route_of(
+                    url,
+                    matcher(url),
+                    vec![log::mark_redirect(), redirect],
+                ));
             }
         }
         routes

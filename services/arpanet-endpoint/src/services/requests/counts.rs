@@ -12,6 +12,9 @@ const SLOT: u64 = 10;
 const RECENT: u64 = 3 * MINUTE;
 /// Fewer errors are no problem, even on a site without other requests.
 const MIN_FAILURES: u64 = 5;
+/// The latest responses are those of this time, or of the last slots that have this number together.
+const LATEST_SECONDS: u64 = 30;
+const LATEST_RESPONSES: u64 = 20;
 /// Bucket 0 ends at this duration, and four buckets double it.
 const SHORTEST_MS: f64 = 0.125;
 const BUCKETS_PER_DOUBLING: f64 = 4.0;
@@ -25,7 +28,7 @@ pub struct RequestCounts {
     /// The sum of the durations, without those of WebSockets.
     pub seconds: f64,
     by_bucket: BTreeMap<u8, u64>,
-    /// The responses with and without a server error while the service had a running container.
+    /// The server errors and the service's other responses, while it had a running container.
     failures: u64,
     successes: u64,
 }
@@ -39,10 +42,11 @@ impl RequestCounts {
         self.by_class[usize::from(request.status / 100).clamp(1, 5) - 1] += 1;
         if !request.was_stopped {
             self.failures += u64::from(request.status >= 500);
-            self.successes += u64::from(request.status < 500);
+            // A redirect of the proxy, or a client that gives up, says nothing about the service.
+            self.successes += u64::from(request.status < 499 && request.error.is_none());
         }
-        // The request of a WebSocket lasts as long as its connection.
-        if request.status != 101 {
+        // The request of a WebSocket lasts as long as its connection. An aborted response has no duration.
+        if request.status != 101 && request.duration_ms > 0.0 {
             let bucket = (request.duration_ms / SHORTEST_MS).log2() * BUCKETS_PER_DOUBLING;
             *self.by_bucket.entry(bucket.ceil() as u8).or_default() += 1;
             self.seconds += request.duration_ms / 1e3;
@@ -140,6 +144,10 @@ impl History {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.minutes.is_empty()
+    }
+
     pub(super) fn without_minutes(&self) -> Self {
         Self {
             minutes: Series::new(),
@@ -177,19 +185,30 @@ impl History {
     }
 }
 
-/// Whether most responses have failed in the latest slot, in one at least a minute earlier, and in the whole time between them.
+/// Whether most of the latest responses have failed, and most of those in a period that begins and ends with errors a minute apart.
 fn is_failing(slots: &Series) -> bool {
-    let mut slots = slots.iter().rev().peekable();
-    let Some(&(end, latest)) = slots.peek() else {
+    let slots = slots.iter().rev();
+    let slots = slots.filter(|(_, counts)| counts.failures + counts.successes > 0);
+    let last_failure = slots.clone().find(|(_, counts)| counts.mostly_fails());
+    let (Some((newest, _)), Some((end, _))) = (slots.clone().next(), last_failure) else {
         return false;
     };
-    let mut sum = RequestCounts::default();
-    latest.mostly_fails()
-        && slots.any(|(start, counts)| {
-            sum.add(counts);
-            let has_lasted = end - start >= MINUTE && counts.mostly_fails();
-            has_lasted && sum.mostly_fails() && sum.failures >= MIN_FAILURES
-        })
+    let (mut sum, mut has_judged_latest) = (RequestCounts::default(), false);
+    for (start, counts) in slots {
+        let is_enough = sum.failures + sum.successes >= LATEST_RESPONSES;
+        if !has_judged_latest && (is_enough || newest - start >= LATEST_SECONDS) {
+            if !sum.mostly_fails() {
+                return false;
+            }
+            has_judged_latest = true;
+        }
+        sum.add(counts);
+        let has_lasted = start + MINUTE <= *end && counts.mostly_fails();
+        if has_lasted && sum.mostly_fails() && sum.failures >= MIN_FAILURES {
+            return true;
+        }
+    }
+    false
 }
 
 #[cfg(test)]
@@ -210,7 +229,8 @@ mod tests {
         request
     }
 
-    /// Each slot has 10 s: `x` for errors, `.` for successes, `m` for mostly errors, `1` for one error, and `s` for a stopped service.
+    /// Each slot has 10 s: `x` for errors, `.` for successes, `m` for mostly errors, `1` for one error, `o` for one success,
+    /// `g` for errors among clients that give up, and `s` for a stopped service.
     fn fails(slots: &str) -> bool {
         let mut history = History::default();
         for (slot, age) in slots.chars().rev().zip((0..).step_by(10)) {
@@ -219,6 +239,8 @@ mod tests {
                 '.' => &[404; 9],
                 'm' => &[500, 200, 500],
                 '1' => &[500],
+                'o' => &[200],
+                'g' => &[499, 502, 499],
                 _ => &[],
             };
             for status in statuses {
@@ -232,13 +254,22 @@ mod tests {
 
     #[test]
     fn only_a_minute_of_mostly_errors_is_a_failure() {
-        for slots in ["....xxxxxxx", "mmmmmmm", "xxx.xxx", "1  1  1  1  1  "] {
+        for slots in [
+            "....xxxxxxx",
+            "mmmmmmm",
+            "xxx.xxx",
+            "mmmmmmmo",
+            "ggggggg",
+            "1  1  1  1  1  ",
+        ] {
             assert!(fails(slots), "{slots}");
         }
         let (quiet, outdated) = ("1    1    1    1", format!("xxxxxxx{:18}", ""));
         for slots in [
             "....xxxxxx",
-            "xxxxxxx.",
+            "xxxxxxx..",
+            "xxxxxx.",
+            "xxxxxxx   o",
             "x.....x",
             "sssssssx",
             "      x",

@@ -3,6 +3,7 @@
 //! A *part* is a file `START.zst` with lines of JSON, in one frame of Zstandard for each batch. Its time of modification is that of its last request.
 //! No agent continues the part of an earlier one, whose last frame might be torn.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -11,6 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arpanet_core::deployment::HttpRequest;
 use arpanet_util::file::create_dir_durably;
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use super::nanoseconds;
@@ -20,8 +22,20 @@ pub(super) const PART_BYTES: u64 = 1 << 20;
 const PART_TIME: Duration = Duration::from_secs(60 * 60);
 /// A file takes a multiple of this.
 const BLOCK_BYTES: u64 = 4 << 10;
-/// The empty file whose time of modification is [`Files::lost_until`].
-const LOSS_FILE: &str = "lost";
+
+/// Why a node lacks requests. An empty file with this name has the time of the last one as its time of modification.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
+#[display(rename_all = "lowercase")]
+pub(crate) enum Loss {
+    /// They exceeded the limit of size.
+    Limit,
+    /// The proxy has dropped them before the agent read them.
+    Overflow,
+    /// Their file could not be written.
+    Disk,
+    /// The node's settings keep none.
+    Settings,
+}
 
 /// The start of a part in nanoseconds since 1970, and an offset in that part.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -72,8 +86,8 @@ pub(super) struct Files {
     pub(super) parts: Vec<Part>,
     /// Whether the last part can get a further batch.
     is_open: bool,
-    /// The time of the last request for which the node had no room.
-    pub(super) lost_until: Option<SystemTime>,
+    /// The time of the last missing request, for each cause.
+    pub(super) losses: BTreeMap<Loss, SystemTime>,
 }
 
 impl Files {
@@ -91,9 +105,13 @@ impl Files {
         let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
         let mut parts = Vec::from_iter(entries.filter_map(describe));
         parts.sort_by_key(|part| part.start);
-        let loss = fs::metadata(directory.join(LOSS_FILE));
+        let read_loss = |loss: Loss| {
+            let file = fs::metadata(directory.join(loss.to_string())).ok()?;
+            Some((loss, file.modified().ok()?))
+        };
+        let losses = [Loss::Limit, Loss::Overflow, Loss::Disk].into_iter();
         Self {
-            lost_until: loss.and_then(|file| file.modified()).ok(),
+            losses: losses.filter_map(read_loss).collect(),
             directory,
             parts,
             is_open: false,
@@ -115,7 +133,9 @@ impl Files {
             serde_json::to_writer(&mut lines, request)?;
             lines.push(b'\n');
         }
-        let frame = zstd::bulk::compress(&lines, 1)?;
+        let mut compressor = zstd::bulk::Compressor::new(1)?;
+        compressor.include_checksum(true)?;
+        let frame = compressor.compress(&lines)?;
         let has_room = |part: &mut Part| {
             let end = UNIX_EPOCH + Duration::from_nanos(part.start) + PART_TIME;
             part.bytes < PART_BYTES && first.time < end
@@ -147,12 +167,12 @@ impl Files {
     }
 
     /// Records that requests up to this time are missing.
-    pub(super) fn note_loss(&mut self, time: SystemTime) {
-        let time = *self
-            .lost_until
-            .insert(self.lost_until.unwrap_or(time).max(time));
-        let file = File::create(self.directory.join(LOSS_FILE));
-        let _ = file.and_then(|file| file.set_modified(time));
+    pub(super) fn note_loss(&mut self, loss: Loss, time: SystemTime) {
+        let until = self.losses.entry(loss).or_insert(time);
+        *until = time.max(*until);
+        let _ = create_dir_durably(&self.directory, 0o700);
+        let file = File::create(self.directory.join(loss.to_string()));
+        let _ = file.and_then(|file| file.set_modified(*until));
     }
 
     /// Deletes the oldest part, and returns the time of its last request.
@@ -168,17 +188,17 @@ impl Files {
         while (self.parts.first()).is_some_and(|part| is_obsolete(part.start, part.last)) {
             self.delete_first();
         }
-        let ended = (self.lost_until).take_if(|time| is_obsolete(nanoseconds(*time), *time));
-        if ended.is_some() {
-            let _ = fs::remove_file(self.directory.join(LOSS_FILE));
+        let has_ended = |_: &Loss, time: &mut SystemTime| is_obsolete(nanoseconds(*time), *time);
+        for (loss, _) in self.losses.extract_if(.., has_ended) {
+            let _ = fs::remove_file(self.directory.join(loss.to_string()));
         }
         if self.is_empty() {
             let _ = fs::remove_dir(&self.directory);
         }
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
-        self.parts.is_empty() && self.lost_until.is_none()
+    pub(super) fn is_empty(&self) -> bool {
+        self.parts.is_empty() && self.losses.is_empty()
     }
 }
 

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::counts::History;
 pub use self::counts::RequestCounts;
-pub(crate) use self::files::Position;
+pub(crate) use self::files::{Loss, Position};
 use self::store::Store;
 use super::{Services, logs};
 use crate::error::{Fault, Result};
@@ -103,6 +103,20 @@ pub(crate) async fn add(services: &Services, requests: Vec<HttpRequest>) -> Resu
     let states = Selection(names.into_iter().cloned().collect()).states(services);
     access(services, states, |store, states| {
         store.add(requests, states)
+    })
+    .await
+}
+
+/// Records that the proxy on this node has dropped requests up to a time. They can be those of any URL.
+pub(crate) async fn note_overflow(services: &Services, until: SystemTime) -> Result<()> {
+    let applications = services.site.cluster.applications();
+    access(services, DesiredStates::new(), move |store, _| {
+        for name in BTreeSet::from_iter(applications.urls.iter().map(|url| &url.service)) {
+            store
+                .service(name.clone())
+                .files
+                .note_loss(Loss::Overflow, until);
+        }
     })
     .await
 }

@@ -8,7 +8,7 @@ use arpanet_core::blocking::run_blocking;
 use arpanet_core::deployment::{HttpRequest, RequestSearch};
 use serde::{Deserialize, Serialize};
 
-use super::files::{Part, Position};
+use super::files::{Loss, Part, Position};
 use super::{Selection, access, nanoseconds};
 use crate::error::Result;
 use crate::services::{Services, logs};
@@ -30,8 +30,8 @@ peer_requests! {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Extent {
     pub(crate) end: Position,
-    /// The time of the last request for which the node had no room.
-    pub(crate) lost_until: Option<SystemTime>,
+    /// The time of the last missing request, for each cause.
+    pub(crate) losses: BTreeMap<Loss, SystemTime>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -49,6 +49,8 @@ pub(crate) struct Page {
     pub(crate) to: Position,
     /// Why the rest of a part could not be read.
     pub(crate) damage: Option<String>,
+    /// Whether only the last batch of an earlier agent is incomplete, as after a power cut.
+    pub(crate) is_torn: bool,
 }
 
 /// Handles [`ListRequests`].
@@ -68,8 +70,11 @@ pub(crate) async fn list(
                 .last()
                 .map(Part::end)
                 .unwrap_or_default();
-            let lost_until = service.files.lost_until;
-            (name.clone(), Extent { end, lost_until })
+            let mut losses = service.files.losses.clone();
+            if !store.keeps_requests() {
+                losses.insert(Loss::Settings, SystemTime::now());
+            }
+            (name.clone(), Extent { end, losses })
         }))
     })
     .await
@@ -146,6 +151,10 @@ impl Range {
             requests,
             from,
             to,
+            is_torn: part.is_inherited
+                && damage
+                    .as_ref()
+                    .is_some_and(|error| error.kind() == io::ErrorKind::UnexpectedEof),
             damage: damage.map(|error| error.to_string()),
         }
     }

@@ -11,7 +11,7 @@ use itertools::Itertools;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use super::counts::{HOUR, History, RequestCounts};
-use super::files::{Files, PART_BYTES};
+use super::files::{Files, Loss, PART_BYTES};
 use super::{is_removed, nanoseconds, seconds};
 use crate::model::DesiredStates;
 use crate::services::logs::store::{budget, largest};
@@ -98,6 +98,18 @@ impl Store {
         }
     }
 
+    pub(super) const fn keeps_requests(&self) -> bool {
+        self.max_bytes > 0 && !self.max_age.is_zero()
+    }
+
+    /// Returns a service, which it adds if necessary.
+    pub(super) fn service(&mut self, name: String) -> &mut Service {
+        self.services.entry(name).or_insert_with_key(|name| {
+            let name = utf8_percent_encode(name, ENCODED).to_string();
+            Service::open(self.directory.join(name), seconds(SystemTime::now()))
+        })
+    }
+
     /// Counts and keeps requests. `states` are those of their projects.
     pub(super) fn add(&mut self, requests: Vec<HttpRequest>, states: &DesiredStates) {
         let now = seconds(SystemTime::now());
@@ -115,21 +127,18 @@ impl Store {
             else {
                 continue;
             };
-            let directory = self
-                .directory
-                .join(utf8_percent_encode(&name, ENCODED).to_string());
-            let service =
-                (self.services.entry(name)).or_insert_with(|| Service::open(directory, now));
+            let keeps_requests = self.keeps_requests();
+            let service = self.service(name);
             service.drop_stored(&mut requests);
             service.counted_since.get_or_insert(nanoseconds(first));
             for request in &requests {
                 service.history.count(request, now);
                 service.total.count(request);
             }
-            if self.max_bytes > 0 && !self.max_age.is_zero() {
+            if keeps_requests {
                 let result = service.files.append(&requests);
                 if result.is_err() {
-                    service.files.note_loss(last);
+                    service.files.note_loss(Loss::Disk, last);
                 }
                 self.note_write(result);
             }
@@ -162,7 +171,7 @@ impl Store {
                 (service.history, service.total) = Default::default();
             }
             service.history.expire(seconds(now));
-            service.counted_since.is_some() || !service.files.is_empty()
+            !service.history.is_empty() || !service.files.is_empty()
         });
     }
 
@@ -183,7 +192,7 @@ impl Store {
             };
             used -= files.bytes();
             let last = files.delete_first();
-            files.note_loss(last);
+            files.note_loss(Loss::Limit, last);
             used += files.bytes();
         }
     }

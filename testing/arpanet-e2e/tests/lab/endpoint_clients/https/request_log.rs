@@ -104,6 +104,12 @@ fn lists_and_counts_each_request_once_and_without_secrets() {
         2
     );
     assert_eq!(requests("shop --status 5xx"), "");
+    lab.expect_error(
+        "node2",
+        "logs arpanet2-https --requests",
+        1,
+        &["has no URL"],
+    );
     let top = lab.arpanet2("node3", "top broken");
     assert_contains(&top, &["broken/web", " ms ", " 100 % ", "MiB"]);
 

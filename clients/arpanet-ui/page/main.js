@@ -145,7 +145,7 @@ function followProject({ name, urls }) {
   const earlier = task?.key.startsWith(`${name} `) ? task.project : undefined;
   stopTask();
   /** @type {ProjectData} */
-  const data = earlier ?? { releases: new Poll(), activity: new Poll(), requests: new Poll() };
+  const data = { releases: new Poll(), activity: new Poll(), ...earlier, requests: new Poll() };
   task = { key, stop: new AbortController(), project: data };
   if (document.hidden) return data;
   const { signal } = task.stop;

@@ -201,6 +201,7 @@ export interface LogLine {
 
 export interface ServiceLog {
   lines: LogLine[];
+  omitted: number;
   gaps: Gap[];
 }
 

@@ -487,6 +487,7 @@ const toBackups = (service, levelOf) => ({
 function statusOfJob({ service, name, last, missed }, levelOf) {
   const level = levelOf(`job ${service}/${name}`, "job");
   if (missed?.is_open) return status(level ?? "off", "missed");
+  if (level && (!last || last.outcome === "succeeded")) return status(level, "unreachable");
   if (!last) return status("pending", "none yet");
   return status(level ?? (last.outcome === "succeeded" ? "ok" : "off"), last.outcome.replace("_", " "));
 }

@@ -1,7 +1,7 @@
 //! The parts of the logs and the requests of a project that the page shows.
 
 use std::collections::VecDeque;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arpanet_client::NodeClient;
 use arpanet_core::Result;
@@ -18,6 +18,8 @@ pub(crate) const LOG_TAIL_LINES: usize = 200;
 const MAX_LINES: usize = 1000;
 const MAX_LINE_BYTES: usize = 4000;
 const MAX_REQUESTS: usize = 20;
+/// The page repeats its search, which would otherwise read all stored requests to find a rare status.
+const REQUEST_PERIOD: Duration = Duration::from_hours(1);
 
 /// Selects a part of the log of a project or a service. Times are seconds since 1970.
 #[derive(Debug, Default, Deserialize)]
@@ -33,6 +35,8 @@ pub(crate) struct LogSelection {
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct ServiceLog {
     lines: VecDeque<LogLine>,
+    /// The number of earlier lines that have exceeded the limit.
+    omitted: usize,
     gaps: Vec<LogGap>,
 }
 
@@ -68,6 +72,7 @@ impl ServiceLog {
         }
         if self.lines.len() == MAX_LINES {
             self.lines.pop_front();
+            self.omitted += 1;
         }
         self.lines.push_back(line);
     }
@@ -93,6 +98,7 @@ impl RecentRequests {
     ) -> Result<Self> {
         let mut search = RequestSearch::default();
         search.tail = Some(MAX_REQUESTS);
+        search.since = Some(SystemTime::now() - REQUEST_PERIOD);
         search.status = selection.status.map(|text| text.parse()).transpose()?;
         let mut events = agent
             .deployments()

@@ -31,7 +31,7 @@ pub(super) fn of_undone_deploys(state: &ClusterState) -> Vec<Problem> {
         };
         let message = format!("a deploy of {project} has failed");
         let hint = format!(
-            "correct the cause, and deploy again; `arpanet2 history {project}` lists its changes"
+            "`arpanet2 history {project}` lists its changes; this warning ends with the next release, or after 24 hours"
         );
         let services = failure.services.iter();
         let problem = Problem::new(ProblemKind::DeployFailed, level, message, hint)

@@ -52,31 +52,25 @@ export function releaseTable(releases, model) {
 }
 
 /**
- * @param {string} project
  * @param {Release[]} releases
  * @param {Model} model
  * @returns {Child}
  */
-export function failureTable(project, releases, model) {
+export function failureTable(releases, model) {
   /** @type {Status} */
   const status = { level: "failure", label: "failed" };
   const failures = releases.flatMap((release) => (release.failed_deploys ?? []).map((failure) => ({ ...failure, status })));
   const ends = [...releases.map((release) => release.deployed_at), ...failures.map((failure) => failure.failed_at + 1)];
-  const toRow = (/** @type {FailedDeploy} */ { failed_at, node, cause, services }) => {
+  /** @type {(failure: FailedDeploy) => [string, ...Children]} */
+  const toRow = ({ failed_at, node, cause, services }) => {
     // A deploy can fail before it has a container. The start of its period then keeps the log of an earlier one away.
     const since = Math.max(0, ...ends.filter((end) => end <= failed_at));
-    const log = logLink(logPath(project, { failed: "true", since: String(since), until: String(failed_at + 1) }));
-    const changes = services.map((service) =>
-      h("p", { key: service.name }, describeService(service, service.image, describeChanges(service.image, "", service.changes), model)),
-    );
-    return /** @type {[string, ...Children]} */ ([
-      `${failed_at} ${node}`,
-      time(1000 * failed_at),
-      badge(status),
-      nodeLink(node, model),
-      changes,
-      [cause, " ", log],
-    ]);
+    const selection = { failed: "true", since: String(since), until: String(failed_at + 1) };
+    const changes = services.map((service) => {
+      const text = describeService(service, service.image, describeChanges(service.image, "", service.changes), model);
+      return h("p", { key: service.name }, text, service.change !== "removed" && [" ", logLink(logPath(service.name, selection))]);
+    });
+    return [`${failed_at} ${node}`, time(1000 * failed_at), badge(status), nodeLink(node, model), changes, cause];
   };
   return failures.length > 0 && table(["Time", "State", "From node", "Changes", "Cause"], failures, toRow);
 }

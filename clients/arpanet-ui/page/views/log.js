@@ -1,7 +1,7 @@
 // The log of a project or a service, with that of its removed containers.
 
 import { h } from "../dom.js";
-import { time } from "../format.js";
+import { count, time } from "../format.js";
 import { printable } from "../logs.js";
 import { parameter, path, servicePath } from "../routes.js";
 import { empty, gapList, hint, loaded, muted, tag } from "../widgets.js";
@@ -28,11 +28,12 @@ export function logView(name, log) {
   return [
     h("p", { class: "trail" }, h("a", { href: "/projects" }, "Projects"), " / ", trail),
     h("div", { class: "title" }, h("h1", {}, `Log of ${name}`), scope),
-    loaded(log, "The log", ({ lines, gaps }) =>
+    loaded(log, "The log", ({ lines, gaps, omitted }) =>
       h(
         "div",
         {},
         gapList(gaps),
+        omitted > 0 && gapList([{ message: `the page omits ${count(omitted, "earlier line")}, so a quiet replica can be missing` }]),
         lines.length > 0 ? lineList(lines) : empty("The cluster has no lines of it."),
         hint(`these are the last lines of each replica at ${time(log.receivedAt)}; \`arpanet2 logs ${name} --grep TEXT\` searches all`),
       ),

@@ -25,7 +25,7 @@ import { chartSection, requestSection } from "./requests.js";
  */
 export function projectView(project, { releases, activity, requests }, model, problems) {
   const { name, services, urls, jobs, backups } = project;
-  const failures = releases.value && failureTable(name, releases.value, model);
+  const failures = releases.value && failureTable(releases.value, model);
   const next = `\`arpanet2 rollback ${name} --dry-run\` prints the plan for a return to the previous release`;
   return [
     itemHeader(["Projects", "/projects"], project, problems, button(logPath(name, {}), "Log")),

@@ -89,7 +89,9 @@ export function requestSection(recent) {
     h("div", { class: "map-head" }, h("h2", {}, "Recent requests"), h("span", { class: "actions" }, choices)),
     loaded(recent, "The list", ({ requests, gaps }) => [
       gapList(gaps),
-      requests.length > 0 ? requestTable(requests) : empty(`No request${filter && ` with the status ${filter}`} is stored.`),
+      requests.length > 0
+        ? requestTable(requests)
+        : empty(`No request${filter && ` with the status ${filter}`} has arrived in the last hour.`),
     ]),
   );
 }
@@ -99,9 +101,12 @@ export function requestSection(recent) {
  * @returns {View}
  */
 function requestTable(requests) {
-  /** @type {(code: number) => Status} */
-  const statusOf = (code) => ({ level: code >= 500 ? "failure" : code >= 400 || code === 0 ? "off" : "ok", label: String(code) });
-  const items = requests.toReversed().map((request) => ({ request, status: statusOf(request.status) }));
+  /** @type {(request: ShownRequest) => Status} */
+  const statusOf = ({ status, error }) => ({
+    level: status >= 500 ? "failure" : status >= 400 || error ? "off" : "ok",
+    label: String(status),
+  });
+  const items = requests.toReversed().map((request) => ({ request, status: statusOf(request) }));
   return table(["Time", "Status", "Request", "Service", "Duration"], items, ({ request, status }) => [
     request.time,
     time(Date.parse(request.time)),

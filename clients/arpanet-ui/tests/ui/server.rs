@@ -154,6 +154,21 @@ fn requests_have_no_client_and_failed_deploys_no_arguments_of_checks() {
 }
 
 #[test]
+fn a_long_log_keeps_its_end_and_counts_the_other_lines() {
+    let agent = SimulatedAgent::start(1);
+    let line = |number| json!({"line": {"replica": "web", "node": "0.1", "stream": "stdout", "text": format!("{number}{}", "é".repeat(2000))}});
+    agent.respond_to(
+        "/v1/projects/shop/logs",
+        &Vec::from_iter((0..1003).map(line)),
+    );
+    let get = request(&agent, Method::GET, "/api/service-logs/shop");
+    let response = send(&agent, get.bearer_auth(token(&agent)));
+    let log: serde_json::Value = agent.runtime.block_on(response.json()).unwrap();
+    assert_eq!(log["omitted"], 3);
+    assert_eq!(log["lines"][0]["text"], format!("3{}…", "é".repeat(1999)));
+}
+
+#[test]
 fn each_response_has_the_security_policy() {
     let agent = SimulatedAgent::start(1);
     for path in [

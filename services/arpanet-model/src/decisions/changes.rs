@@ -43,7 +43,7 @@ impl Content<'_> {
             .collect()
     }
 
-    /// Returns its settings in each network. Clients differ in the empty fields that they send, and in the order of aliases.
+    /// Returns its settings in each network. Clients differ in the empty fields that they send, and in the order of fields and aliases.
     fn networks(&self) -> Value {
         // Engines add the host name. Its default is the start of an id, which a moved container keeps.
         let is_requested = |alias: &&str| {
@@ -55,6 +55,7 @@ impl Content<'_> {
             let mut fields = Value::from_iter(set.map(|(name, value)| (name, value.clone())));
             let aliases = endpoint["Aliases"].texts().filter(is_requested);
             fields["Aliases"] = json!(BTreeSet::from_iter(aliases));
+            fields.sort_all_objects();
             (network, fields)
         };
         Value::from_iter(self.settings.endpoints().into_iter().map(normalize))
@@ -65,7 +66,9 @@ impl Content<'_> {
         let serves_own_host = Workload::of(self.settings.labels()).serves_own_host();
         let mut all = self.settings.labels().to_map();
         all.retain(|name, value| {
-            value.truncate(value.trim_end().len());
+            if label::is_parsed(name) {
+                value.truncate(value.trim_end().len());
+            }
             !name.starts_with(labels::COMPOSE_PREFIX)
                 && name != label::REVISION
                 && !["", image_labels::default_of(name, serves_own_host)].contains(&value.as_str())
@@ -186,10 +189,10 @@ mod tests {
             },
             files: BTreeMap::new(),
         };
-        let earlier = content(json!({"Aliases": ["web", "www"]}));
-        let same = json!({"Aliases": ["www", "web", "web"], "IPAMConfig": null, "MacAddress": ""});
+        let earlier = content(json!({"GwPriority": 1, "Aliases": ["web", "www"]}));
+        let same = json!({"Aliases": ["www", "web", "web"], "IPAMConfig": null, "MacAddress": "", "GwPriority": 1});
         assert!(content(same).changes_since(&earlier).settings.is_empty());
-        let other = content(json!({"Aliases": ["web"]}));
+        let other = content(json!({"GwPriority": 1, "Aliases": ["web"]}));
         assert_eq!(other.changes_since(&earlier).settings, ["NetworkingConfig"]);
     }
 }

@@ -100,11 +100,7 @@ async fn answer(
                 .boxed()
                 .await?
         ),
-        Call::Recover(request) => json!(
-            restore::recover(context, data, &request, stream)
-                .boxed()
-                .await?
-        ),
+        Call::Recover(request) => json!(restore::recover(context, data, &request).boxed().await?),
         Call::Coordinate(orders) => {
             json!(
                 restore::coordinate(context, data, orders, stream)

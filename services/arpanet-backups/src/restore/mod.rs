@@ -4,10 +4,9 @@
 //! 2. On each node, the data arrives beside the present one while the services run.
 //! 3. All services stop, and their data is backed up.
 //! 4. The first of these nodes, the *coordinator*, stores the decision. Each node then replaces its data, also after a crash.
-//!
-//! A client that leaves before the decision cancels the restore. Otherwise, it would replace data long after the user's Ctrl-C.
 
 mod choice;
+mod coordinator;
 mod dump;
 mod members;
 mod participant;
@@ -24,13 +23,13 @@ use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use arpanet_endpoint::data::{DataAccess, DataKind, Expectation, Part};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::coordinator::coordinate;
 pub(crate) use self::participant::take_part;
 pub(crate) use self::recovery::recover;
 pub(crate) use self::settlement::{decision, end_interrupted};
 use crate::backup::check_is_up;
 use crate::catalog::{Holder, Stored, project_of};
 use crate::context::{Context, conflict, error, is_up, node_name};
-use crate::group::Group;
 use crate::peers::{self, Call, Stream};
 
 /// The restore of one service.
@@ -58,6 +57,9 @@ struct Item {
 pub(crate) struct Order {
     id: String,
     coordinator: NodeAddr,
+    /// The node of the client that can cancel it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    client_node: Option<NodeAddr>,
     items: Vec<Item>,
     /// Whether the restore has several services.
     is_shared: bool,
@@ -168,7 +170,7 @@ pub(crate) async fn run(
     }
     let skipped = choice::unlabelled(context, data, &request.service);
     let groups = members::running_groups(data, &items);
-    let mut results = carry_out(context, data, items, request, true, caller).await?;
+    let mut results = carry_out(context, data, items, request, true, Some(caller)).await?;
     if !request.dry_run {
         for group in groups {
             members::wait_for_leader(data, &group).await?;
@@ -224,14 +226,14 @@ async fn choose_node(
         .then_some(node))
 }
 
-/// Restores some services together, and returns their results in the order of their names.
+/// Restores some services together, and returns their results in the order of their names. Without a `caller`, nobody can cancel that.
 async fn carry_out(
     context: &Arc<Context>,
     data: &DataAccess,
     mut items: Vec<Item>,
     request: &RestoreRequest,
     obeys_labels: bool,
-    caller: &mut Stream,
+    caller: Option<&mut Stream>,
 ) -> Result<Vec<Restored>> {
     let (mut by_node, mut results, mut created) =
         (BTreeMap::<_, Vec<_>>::new(), Vec::new(), Vec::new());
@@ -321,9 +323,11 @@ async fn carry_out(
     }
     if let Some(&coordinator) = by_node.keys().next() {
         let id = DataAccess::new_id();
+        let client_node = caller.is_some().then_some(context.node);
         let order = |items| Order {
             id: id.clone(),
             coordinator,
+            client_node,
             items,
             is_shared,
             request: request.clone(),
@@ -334,8 +338,10 @@ async fn carry_out(
                 .map(|(node, items)| (node, order(items))),
         );
         let call = Call::Coordinate(orders);
-        let restored: Vec<Restored> =
-            peers::ask_for(caller, context, data, coordinator, &call).await?;
+        let restored: Vec<Restored> = match caller {
+            Some(caller) => peers::ask_for(caller, context, data, coordinator, &call).await?,
+            None => peers::ask(context, data, coordinator, &call).await?,
+        };
         results.extend(restored);
     }
     if !request.dry_run && !created.is_empty() {
@@ -360,83 +366,4 @@ async fn carry_out(
     }
     results.sort_by(|left, right| left.service.cmp(&right.service));
     Ok(results)
-}
-
-fn check_is_wanted(caller: &mut Stream) -> Result<()> {
-    if peers::has_left(caller) {
-        let message = "the restore was cancelled, because its client has left";
-        return Err(conflict(
-            message,
-            "the data is unchanged; repeat the command",
-        ));
-    }
-    Ok(())
-}
-
-/// Handles [`Call::Coordinate`].
-pub(crate) async fn coordinate(
-    context: &Arc<Context>,
-    data: &DataAccess,
-    orders: Vec<(NodeAddr, Order)>,
-    caller: &mut Stream,
-) -> Result<Vec<Restored>> {
-    let items = orders.iter().flat_map(|(_, order)| &order.items);
-    let names = items.flat_map(|item| [Some(item.name.clone()), item.group.clone()]);
-    let names = Vec::from_iter(names.flatten());
-    let is_dry_run = orders.iter().any(|(_, order)| order.request.dry_run);
-    let calls = orders
-        .into_iter()
-        .map(|(node, order)| (node, Call::Replace(order)));
-    let mut group = Group::begin(context, data, BTreeMap::from_iter(calls)).await;
-    let mut lock = None;
-    // Returns the plan of a dry run.
-    let prepare = async {
-        group.check()?;
-        let planned = group.step().await;
-        group.check()?;
-        if is_dry_run {
-            return Ok(Some(Vec::from_iter(
-                planned.into_iter().flat_map(|vote| vote.plan),
-            )));
-        }
-        check_is_wanted(caller)?;
-        let staged = group.step().await;
-        group.check()?;
-        lock = Some(
-            data.lock(staged.into_iter().map(|vote| vote.locks).collect())
-                .await?,
-        );
-        check_is_wanted(caller)?;
-        group.step_with(members::stop_signal(context, data)).await;
-        group.check()?;
-        check_is_wanted(caller)?;
-        let moment = context.next_moment(data, Vec::from_iter(names.iter().map(String::as_str)));
-        group.step_at(moment).await;
-        group.check()?;
-        check_is_wanted(caller).map(|()| None)
-    };
-    if let Some(result) = prepare.await.transpose() {
-        group.abort().await;
-        return result;
-    }
-    // This node stores the decision. If that fails, the others ask it for the result.
-    group.step().await;
-    if let Some(Err(failure)) = group.results.get(&context.node) {
-        return Err(failure.clone().into());
-    }
-    group.step().await;
-    group.step().await;
-    drop(lock);
-    let mut all = Vec::new();
-    for (node, result) in group.results {
-        let value = result.map_err(|failure| match Error::from(failure) {
-            error if error.kind() == ErrorKind::Unavailable => error.context(format!(
-                "{} completes the restore when it can",
-                node_name(data, node)
-            )),
-            error => error,
-        })?;
-        all.extend(peers::decode::<Vec<Restored>>(value)?);
-    }
-    Ok(all)
 }

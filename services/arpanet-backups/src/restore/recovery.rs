@@ -13,7 +13,6 @@ use tokio::time::{Instant, sleep};
 use super::{Item, carry_out, choice};
 use crate::catalog::{History, Stored, project_of};
 use crate::context::{Context, conflict, error, node_name};
-use crate::peers::Stream;
 
 /// The time in which this node learns of a removal that it has just made.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -147,7 +146,6 @@ pub(crate) async fn recover(
     context: &Arc<Context>,
     data: &DataAccess,
     request: &RecoveryRequest,
-    caller: &mut Stream,
 ) -> Result<Vec<RecoveryStep>> {
     let (node, since) = (request.node, Instant::now());
     while !request.dry_run && data.members().iter().any(|member| member.node == node) {
@@ -181,7 +179,7 @@ pub(crate) async fn recover(
         };
         let items = Vec::from_iter(backups.iter().map(item));
         let request = RestoreRequest::new(project);
-        match carry_out(context, data, items, &request, false, caller).await {
+        match carry_out(context, data, items, &request, false, None).await {
             Ok(results) => names.extend(results.into_iter().map(|result| result.service)),
             Err(error) => _ = failures.insert(project.clone(), error),
         }

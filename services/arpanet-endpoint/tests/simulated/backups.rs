@@ -9,6 +9,7 @@ use arpanet_core::backup::{
 use arpanet_core::deployment::ServiceSpec;
 use arpanet_core::runtime::ContainerSpec;
 use arpanet_core::{ErrorKind, Result, label};
+use futures_util::FutureExt;
 use serde_json::json;
 
 use crate::client::{Service, assert_refused};
@@ -422,6 +423,39 @@ async fn a_client_that_leaves_before_the_decision_cancels_its_restore() {
         Vec::from_iter(outcomes),
         [("later", false), ("later", true), ("saved", true)]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_loss_of_its_client_cancels_a_restore_but_no_recovery() {
+    let mut cluster = SimulatedCluster::with_backups().await;
+    let service = daily(Service::with_volume("db")).on(0);
+    cluster.compose_up(0, &[service]).await;
+    cluster.write_data("shop-db-1", "table", "saved");
+    let backups = cluster.backups(2);
+    backups.create("shop").await.unwrap();
+    cluster.write_data("shop-db-1", "table", "later");
+    let request = RestoreRequest::new("shop");
+    let mut restore = backups.restore(&request);
+    let paused = cluster.hosts[0].engine.state().pause_after(0);
+    let pause = tokio::select! {
+        pause = paused => pause.unwrap(),
+        result = &mut restore => panic!("{result:?}"),
+    };
+    cluster.cut(2).await;
+    wait(10).await;
+    drop(pause);
+    wait(5).await;
+    cluster.heal().await;
+    restore.await.unwrap_err();
+    wait(30).await;
+    assert_eq!(cluster.read_data("shop-db-1", "table"), "later");
+
+    backups.create("shop").await.unwrap();
+    let request = cluster.forget_host(0).await;
+    wait(10).await;
+    assert!(backups.recover(&request).now_or_never().is_none());
+    wait(60).await;
+    assert_eq!(cluster.read_data("shop-db-1", "table"), "later");
 }
 
 #[tokio::test(start_paused = true)]

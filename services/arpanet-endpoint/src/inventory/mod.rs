@@ -153,6 +153,8 @@ pub(crate) struct Inventories {
     pub(crate) major_changes: watch::Sender<()>,
     /// Wakes the task that maintains the spares, after a new claim for one, or the removal of its container.
     pub(crate) spares_changed: Notify,
+    /// Wakes the task that completes the interrupted restarts of leaders.
+    pub(crate) restart_interrupted: Notify,
     /// The containers of this node that the engine has reported as changed, and that the duty which needs this has not taken yet.
     pub(crate) touched: parking_lot::Mutex<Touched>,
     /// The [keepers](crate::keepers) that have run without an event since their last check, and whether each can have an image or a volume of its own.
@@ -217,6 +219,7 @@ impl Inventories {
             jobs: JobLedger::open(directory).await?,
             major_changes: watch::Sender::default(),
             spares_changed: Notify::new(),
+            restart_interrupted: Notify::new(),
             joined: inventory.info.as_ref().map_or(now, |info| info.joined),
             runs: RunLog::new(&inventory).into(),
             local: LocalInventory::new(inventory).into(),

@@ -6,7 +6,8 @@
 //! - [`replacement`] hands a name over from one container to the next, for deploys, moves and failover.
 //! - [`relocation`] moves containers, and fails them over.
 //! - [`workloads`] derives containers from others, and [`aside`] keeps one that Compose has removed.
-//! - [`revisions`] keeps the templates, images and logs of the earlier versions of each service.
+//! - [`revisions`] keeps the templates and images of the earlier versions of each service, and [`logs`] the output of removed containers.
+//! - [`requests`] keeps and counts the requests that the proxy has served.
 //! - [`vacancies`] decides whether a group has a host for a missing member, and may get it without its data.
 //! - [`operations`] lets one deploy own a project.
 //! - The [`reconciler`] runs everything that no request is waiting for.
@@ -19,6 +20,7 @@ pub(crate) mod fencing;
 mod homes;
 pub(crate) mod hooks;
 mod image_copies;
+pub(crate) mod logs;
 pub(crate) mod urls;
 pub(crate) mod workloads;
 
@@ -32,6 +34,7 @@ mod released_state;
 pub(crate) mod relocation;
 pub(crate) mod removals;
 pub(crate) mod replacement;
+pub(crate) mod requests;
 mod restarts;
 pub(crate) mod revisions;
 mod runtimes;
@@ -71,7 +74,9 @@ pub(crate) struct Services {
     dependencies: parking_lot::Mutex<BTreeMap<ContainerIdBuf, Arc<Dependencies>>>,
     /// The ids of this node's sidecars, with those of their owners, as of the last [survey](recipe::neighbours).
     owners: parking_lot::Mutex<BTreeMap<ContainerIdBuf, ContainerIdBuf>>,
+    requests: requests::Requests,
     pub(crate) aside: aside::Registry,
+    logs: Arc<logs::LogStore>,
     pub(crate) preparations: Arc<preparations::Preparations>,
     pub(crate) holdings: revisions::custody::Holdings,
     /// The result of the last restart that a client of this node has requested, by the name of its service or group.
@@ -90,12 +95,14 @@ impl Services {
     ) -> Arc<Self> {
         let services = Arc::new(Self {
             site: Arc::clone(&inventories.site),
+            logs: logs::LogStore::start(&inventories.site),
             copies: Copies::start(Arc::clone(&inventories)),
             inventories,
             images,
             creations: Default::default(),
             dependencies: Default::default(),
             owners: Default::default(),
+            requests: Default::default(),
             aside: Default::default(),
             preparations: Arc::default(),
             holdings: Default::default(),
@@ -104,7 +111,8 @@ impl Services {
             starts: Arc::default(),
         });
         source::resume(&services.inventories).await;
-        succession::resume(&services.inventories).await;
+        let restarts = succession::complete_restarts(Arc::clone(&services.inventories));
+        services.site.spawn(restarts);
         reconciler::start(&services);
         services
     }

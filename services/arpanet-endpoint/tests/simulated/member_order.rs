@@ -267,8 +267,8 @@ async fn the_restart_of_a_leader_survives_a_prune_and_yields_to_a_stop() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_agent_completes_the_restart_of_a_leader() {
-    for has_power_cut in [false, true] {
+async fn the_restart_of_a_leader_outlasts_its_agent_and_its_engine() {
+    for failure in ["agent", "engine", "power"] {
         let mut cluster = start(3, &members(), "one").await;
         let host = cluster.hosts_of("shop-one-1")[0];
         let docker = cluster.docker((host + 1) % 3);
@@ -276,16 +276,20 @@ async fn the_next_agent_completes_the_restart_of_a_leader() {
             result = docker.act("restart", "shop-one-1") => panic!("{result:?}"),
             () = wait(8) => assert_eq!(versions(&cluster), "-11"),
         }
-        if has_power_cut {
+        if failure == "power" {
             cluster.power_off(host).await;
             cluster.power_on(host).await;
+        } else if failure == "engine" {
+            cluster.hosts[host].engine.state().power_off();
+            wait(120).await;
+            cluster.hosts[host].engine.state().power_on();
         } else {
             cluster.stop_endpoint(host).await;
             cluster.start_endpoint(host).await;
         }
         cluster.set_leading("shop-two-1", true);
         wait(30).await;
-        assert_eq!(versions(&cluster), "111");
+        assert_eq!(versions(&cluster), "111", "{failure}");
 
         // A completed restart undoes no later stop.
         let docker = cluster.docker(host);

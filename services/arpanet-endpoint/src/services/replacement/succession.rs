@@ -20,7 +20,7 @@ use crate::transport::{Change, LocalLock, Parameters, Verb};
 
 /// Time in which a node learns that a leader on another node has stopped.
 const RECORD_TIME: Duration = Duration::from_secs(2);
-const RESUMPTION_DELAY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a container is a running leader of this node, and another member could take over.
@@ -59,32 +59,52 @@ pub(crate) async fn restart(
         start_again(inventories, key, earlier_state).await
     };
     let result = result.await;
-    let _ = store::remove(site, Stored::Restart, key.as_str()).await;
+    if result.as_ref().is_err_and(Error::is_unavailable) {
+        inventories.restart_interrupted.notify_one();
+    } else {
+        let _ = store::remove(site, Stored::Restart, key.as_str()).await;
+    }
     result.map(|()| Change::Made)
 }
 
-/// Completes the restarts of an earlier process in the background.
-pub(crate) async fn resume(inventories: &Arc<Inventories>) {
+/// Completes the restarts that the end of an agent or of the engine has interrupted. Runs until it is cancelled.
+pub(crate) async fn complete_restarts(inventories: Arc<Inventories>) {
     let site = &inventories.site;
-    for key in store::list(site, Stored::Restart, None).await {
-        let inventories = Arc::clone(inventories);
-        site.spawn(async move {
-            let start = async || {
-                let state = store::read(&inventories.site, Stored::Restart, &key).await?;
-                start_again(&inventories, ContainerKey::new(&key), state.flatten()).await
-            };
-            // The node must first learn of the group's roles, and of a stop that it has missed.
-            sleep(RESUMPTION_DELAY).await;
-            while let Err(error) = start().await {
-                if !error.is_unavailable() {
+    loop {
+        let keys = store::list(site, Stored::Restart, None).await;
+        if keys.is_empty() {
+            inventories.restart_interrupted.notified().await;
+            continue;
+        }
+        sleep(RETRY_INTERVAL).await;
+        // The node must first learn of a stop or a removal that it has missed.
+        if !inventories.are_current() || !site.cluster.has_quorum() {
+            continue;
+        }
+        for key in keys {
+            match complete_restart(&inventories, ContainerKey::new(&key)).await {
+                Err(error) if !error.is_unavailable() => {
                     tracing::warn!(%error, "could not complete the restart of a leader");
-                    break;
                 }
-                sleep(RESUMPTION_DELAY).await;
+                _ => {}
             }
-            let _ = store::remove(&inventories.site, Stored::Restart, &key).await;
-        });
+        }
     }
+}
+
+async fn complete_restart(inventories: &Inventories, key: &ContainerKey) -> Result<()> {
+    let site = &inventories.site;
+    let Ok(_lock) = site.mutex(LocalLock::DataUser(key)).try_lock_owned() else {
+        return Ok(());
+    };
+    let result = match store::read(site, Stored::Restart, key.as_str()).await {
+        Ok(Some(earlier_state)) => start_again(inventories, key, earlier_state).await,
+        other => other.map(drop),
+    };
+    if !result.as_ref().is_err_and(Error::is_unavailable) {
+        let _ = store::remove(site, Stored::Restart, key.as_str()).await;
+    }
+    result
 }
 
 fn run_state(inventories: &Inventories, container: &Container) -> Option<RunState> {
@@ -104,7 +124,9 @@ async fn start_again(
         .await?
         .ok_or_else(removed)?;
     let state = run_state(inventories, &stopped);
-    if matches!(state, Some(RunState::Stopped(_))) && state != earlier_state {
+    let has_ended = state != earlier_state && matches!(state, None | Some(RunState::Stopped(_)));
+    let removals = inventories.removals();
+    if has_ended || removals.stops(&stopped) || removals.covers(&stopped) {
         let name = stopped.name();
         let message = format!("another command has stopped {name} during its restart");
         return Err(Error::conflict(message));

@@ -15,7 +15,7 @@ use crate::decisions::request::ContainerRequest;
 use crate::docker::{Container, ContainerKeyBuf, labels};
 use crate::error::{Error, Fault, Result};
 use crate::files::{FileBundle, copies};
-use crate::inventory::Inventories;
+use crate::inventory::{Inventories, job_runs};
 use crate::model::{AnyContainer, EngineInfo, Found, Place, Removal, ServiceId};
 use crate::networks;
 use crate::transport::{
@@ -42,6 +42,7 @@ pub(crate) async fn create(
 ) -> Result<Created> {
     let request = &Arc::new(request);
     let (site, inventories) = (&*services.site, &*services.inventories);
+    let _pause = Box::pin(job_runs::pause_for_deploy(inventories, request.labels())).await?;
     for name in &request.dependencies.networks {
         if let Err(error) = networks::revive(site, name).await {
             tracing::warn!(%error, name, "could not return a removed network to all engines");
@@ -96,7 +97,7 @@ pub(crate) async fn preview(
 ) -> Result<Plan> {
     let survey = survey::take(services, &Arc::new(request), None, last_copies).await?;
     let plan = survey.plan(earlier, &labels::new_key())?;
-    urls::check(&services.inventories, &plan).await?;
+    urls::check(&services.inventories, &survey.facts.request, &plan).await?;
     Ok(plan)
 }
 
@@ -193,7 +194,12 @@ async fn apply(
     lease: &Lease,
 ) -> Result<Container> {
     let target = survey.nodes.live_engine(plan.placed.node)?;
-    Box::pin(urls::prepare(&services.inventories, plan)).await?;
+    Box::pin(urls::prepare(
+        &services.inventories,
+        &survey.facts.request,
+        plan,
+    ))
+    .await?;
     let mounted_images = Vec::from_iter(survey.mounted_images.values());
     for image in [&survey.image].into_iter().chain(mounted_images) {
         services.images.provide(image, target).await?;

@@ -16,7 +16,7 @@ use crate::decisions::urls;
 use crate::docker::labels;
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
-use crate::model::{AnyContainer, UrlClaim};
+use crate::model::{AnyContainer, ContainerSummary, UrlClaim};
 use crate::transport::{ClusterLock, Site, peer_requests};
 
 peer_requests! {
@@ -45,41 +45,55 @@ pub(super) fn locks(site: &Site, request: &ContainerRequest) -> BTreeSet<Cluster
 ///
 /// # Errors
 /// If the proxy cannot get its ports or cannot start, and for invalid directives.
-pub(super) async fn prepare(inventories: &Inventories, plan: &Plan) -> Result<()> {
+pub(super) async fn prepare(
+    inventories: &Inventories,
+    request: &ContainerRequest,
+    plan: &Plan,
+) -> Result<()> {
     let (site, all_labels) = (&inventories.site, plan.settings.labels());
     let Some(proxy) = site.proxy.as_ref().filter(|_| all_labels.has(label::URLS)) else {
         return Ok(());
     };
-    check(inventories, plan).await?;
+    check(inventories, request, plan).await?;
     let directives = UrlClaim::directives_of(all_labels);
-    let prepared = async {
-        for host in new_wildcards(inventories, plan) {
-            proxy.check_wildcard(&host).await?;
-        }
-        let directives = directives.as_ref().map(|(id, text)| (id.as_str(), *text));
-        proxy.prepare(directives).await
-    };
-    let context = format!("{} cannot have its URL", plan.replica());
-    Ok(prepared.await.map_err(|error| error.context(context))?)
+    let prepared = proxy.prepare(directives.as_ref().map(|(id, text)| (id.as_str(), *text)));
+    prepared.await.map_err(|error| refusal(plan, error))
 }
 
-/// Returns the wildcards with HTTPS that a planned container adds to the cluster. A lost certificate must not prevent a move or a deploy.
-fn new_wildcards(inventories: &Inventories, plan: &Plan) -> Vec<String> {
-    let claim = UrlClaim::of(plan.settings.labels());
-    let mut urls = claim.map(|claim| claim.urls).unwrap_or_default();
-    urls.retain(|url| url.is_wildcard() && url.is_secure());
-    if !urls.is_empty() {
+fn refusal(plan: &Plan, cause: arpanet_core::Error) -> Error {
+    let context = format!("{} cannot have its URL", plan.replica());
+    cause.context(context).into()
+}
+
+/// Fails if a planned container adds a wildcard with HTTPS that can get no certificate. A lost certificate must not prevent a move or a deploy.
+async fn check_wildcards(inventories: &Inventories, plan: &Plan, claim: &UrlClaim) -> Result<()> {
+    let Some(proxy) = &inventories.site.proxy else {
+        return Ok(());
+    };
+    for url in &claim.urls {
+        if !url.is_wildcard() || !url.is_secure() {
+            continue;
+        }
         let (nodes, holders) = (inventories.site.nodes(), inventories.url_holders());
-        let containers = nodes.containers().chain(&holders);
-        for other in containers.filter_map(|known| known.url_claim()) {
-            urls.retain(|url| !other.urls.contains(url));
+        let has_url = |known: &ContainerSummary| {
+            known
+                .url_claim()
+                .is_some_and(|other| other.urls.contains(url))
+        };
+        if !nodes.containers().any(has_url) && !holders.iter().any(has_url) {
+            let checked = proxy.check_wildcard(url.host()).await;
+            checked.map_err(|error| refusal(plan, error))?;
         }
     }
-    urls.iter().map(|url| url.host().to_owned()).collect()
+    Ok(())
 }
 
 /// Fails if a planned container cannot have its URLs, for a reason that the survey lacks.
-pub(super) async fn check(inventories: &Inventories, plan: &Plan) -> Result<()> {
+pub(super) async fn check(
+    inventories: &Inventories,
+    request: &ContainerRequest,
+    plan: &Plan,
+) -> Result<()> {
     let Some(claim) = UrlClaim::of(plan.settings.labels()) else {
         return Ok(());
     };
@@ -104,6 +118,9 @@ pub(super) async fn check(inventories: &Inventories, plan: &Plan) -> Result<()> 
             return Err(Error::conflict(message)
                 .with_hint(format!("use another host name, or first remove {owner}")));
         }
+    }
+    if !request.is_restored {
+        check_wildcards(inventories, plan, &claim).await?;
     }
     check_ports(&inventories.site, plan).await
 }

@@ -25,7 +25,7 @@ pub struct JobSpec {
     /// The five fields of a crontab, such as `0 3 * * *`, or a name such as `@hourly`.
     #[setters(skip)]
     pub schedule: String,
-    /// A command line, which replaces the entrypoint and the command of the service. With the syntax of a shell, it needs `/bin/sh`.
+    /// A command line, which replaces the command of the service. With the syntax of a shell, it needs `/bin/sh`.
     #[setters(skip)]
     #[debug(skip)]
     pub command: String,

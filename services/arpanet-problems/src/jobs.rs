@@ -33,21 +33,24 @@ fn of_job(state: &ClusterState, job: &JobStatus) -> Option<Problem> {
             format!("start {node} and its agent; if it is lost, run `arpanet2 forget {node}`"),
         )
     } else if let Some(run) = failed {
-        let result = match run.outcome {
-            JobOutcome::TimedOut => "has timed out",
-            JobOutcome::Lost => "is lost",
-            _ => "has failed",
+        let (started, container) = (format_time(run.started), &run.container);
+        let repeat = format!(
+            "`arpanet2 logs {service} --since {started} | grep {container}` has its output, and `arpanet2 jobs run {id}` repeats it"
+        );
+        let (result, hint) = match run.outcome {
+            JobOutcome::Lost => (
+                "is lost",
+                format!(
+                    "check whether it has done its work; only if not, run `arpanet2 jobs run {id}`"
+                ),
+            ),
+            JobOutcome::TimedOut => ("has timed out", repeat),
+            _ => ("has failed", repeat),
         };
         (
             format!("the last run of the job {id} {result}"),
-            format!(
-                "The cause: {}. It began at {}.",
-                run.cause,
-                format_time(run.started)
-            ),
-            format!(
-                "`arpanet2 logs {service}` has its output, and `arpanet2 jobs run {id}` repeats it"
-            ),
+            format!("The cause: {}. It began at {started}.", run.cause),
+            hint,
         )
     } else {
         let missed = missed?;

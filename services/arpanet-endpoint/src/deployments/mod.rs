@@ -187,7 +187,7 @@ impl Deployments for ServiceApi {
     async fn run_job(&self, id: &str) -> Result<Operation<LogLine, i32>> {
         let (service, name) = job::split_id(id)?;
         let (services, service) = self.resolve(service)?;
-        explain(Box::pin(jobs::begin(services, service, name))).await
+        Box::pin(jobs::begin(services, service, name)).await
     }
 
     async fn remove_with(&self, name: &str, request: RemovalRequest) -> Result<ServiceRemoval> {

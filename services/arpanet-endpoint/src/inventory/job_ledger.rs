@@ -52,6 +52,8 @@ pub(crate) struct Promise {
     clock: i64,
     /// That of the desired state of the job's service.
     generation: u64,
+    known: Option<KnownJob>,
+    /// Whether the node has [paused](job_runs::pause) the job.
     is_paused: bool,
     /// The members that have been down for [`EXPIRY_TIME`].
     absent: BTreeSet<NodeAddr>,
@@ -72,8 +74,8 @@ pub(crate) struct Consensus {
     pub(crate) now: u64,
     /// The highest generation of the desired state of the job's service.
     pub(crate) generation: u64,
-    /// Whether a restore has [paused](job_runs::pause) the job.
-    pub(crate) is_paused: bool,
+    /// The job as this node knows it, with the time at which any of these nodes has first seen that.
+    pub(crate) known: Option<KnownJob>,
     /// The members that none of these nodes has reached for [`EXPIRY_TIME`].
     pub(crate) absent: BTreeSet<NodeAddr>,
 }
@@ -193,13 +195,7 @@ impl JobLedger {
                       }: &mut StoredJobs| {
             known.retain(|id, _| split_id(id).0 != *service || jobs.contains_key(id));
             for (id, job) in jobs {
-                let is_same = |own: &KnownJob| {
-                    KnownJob {
-                        since: job.since,
-                        ..own.clone()
-                    } == job
-                };
-                if !known.get(&id).is_some_and(is_same) {
+                if !known.get(&id).is_some_and(|own| own.is_same(&job)) {
                     known.insert(id, job);
                 }
             }
@@ -238,6 +234,7 @@ impl Inventories {
             ledger,
             clock,
             generation,
+            known: self.jobs.stored.get().known.get(&id).cloned(),
             is_paused: job_runs::is_paused(&self.site, &id),
             absent: absent(&self.site),
         })
@@ -293,7 +290,7 @@ impl Inventories {
             let mut record = latest.register.record.clone();
             let responders =
                 Voters::from_iter(promises.iter().map(|(node, own)| (*node, own.ledger)));
-            let addresses = nodes.iter().map(|node| node.address).collect();
+            let addresses = BTreeSet::from_iter(nodes.iter().map(|node| node.address));
             let quorum = Quorum::new(&addresses, &responders, &record.voters);
             if !quorum.is_reached(|node| responders.contains_key(node)) {
                 continue;
@@ -306,12 +303,27 @@ impl Inventories {
                 .store(time - start, Ordering::Relaxed);
             let mut absent = latest.absent.clone();
             absent.retain(|node| promises.values().all(|own| own.absent.contains(node)));
+            let mut known = self.jobs.known(id);
+            for promise in promises.values() {
+                if let Some((own, other)) = known.as_mut().zip(promise.known.as_ref())
+                    && own.is_same(other)
+                {
+                    let since = other
+                        .since
+                        .saturating_add_signed((time - promise.clock) / 1_000);
+                    own.since = own.since.min(since);
+                }
+            }
+            record.paused_by.retain(|node| match promises.get(node) {
+                Some(promise) => promise.is_paused,
+                None => addresses.contains(node) && !absent.contains(node),
+            });
             let consensus = Consensus {
                 now: (time / 1_000).try_into().unwrap_or_default(),
                 generation: promises
                     .values()
                     .fold(0, |highest, own| own.generation.max(highest)),
-                is_paused: promises.values().any(|own| own.is_paused),
+                known,
                 absent,
             };
             if !quorum.knows_history {

@@ -37,7 +37,7 @@ async fn open(state_dir: &Path) -> Result<PersistedValue<Fenced>> {
     Ok(state_file::open(state_dir.join("endpoint-fenced.json")).await?)
 }
 
-async fn is_removed(site: &Site) -> Result<bool> {
+pub(crate) async fn is_removed(site: &Site) -> Result<bool> {
     let problems = site.cluster.membership_problems().await?;
     Ok(problems
         .iter()

@@ -110,7 +110,7 @@ pub(crate) enum LocalLock<'a> {
     Retirement(&'a ContainerId),
     /// The container with this id is withdrawn while a task has a reference to the mutex. No task locks it.
     Withdrawal(&'a ContainerId),
-    /// No job of this project starts while a task has a reference to the mutex. No task locks it.
+    /// No job of this project or service starts while a task has a reference to the mutex. No task locks it.
     JobPause(&'a str),
     /// A client of this node restarts a container of this service or group.
     Restart(&'a str),

@@ -1,13 +1,14 @@
 //! Deletes a volume on the nodes that have it.
 
 use crate::error::{Error, Result};
-use crate::inventory::Inventories;
+use crate::inventory::{Inventories, job_runs};
 use crate::transport::{ClusterLock, Node, Nodes, Selection};
 use crate::volumes::location;
 
 /// Returns false if no node has the volume. With `force`, engines ignore the errors of its driver.
 pub(crate) async fn remove(inventories: &Inventories, name: &str, force: bool) -> Result<bool> {
     let site = &inventories.site;
+    job_runs::remove_orphans(inventories).await;
     let _lock = site.lock(ClusterLock::Volume(name.to_owned())).await?;
     let location = location::find(inventories, name).await?;
     if location.node().is_none() && !location.is_new() {

@@ -142,7 +142,7 @@ async fn a_run_has_the_settings_of_the_running_revision_and_no_traffic() {
     let host_config = &run.body["HostConfig"];
     assert_eq!(
         (&run.body["Entrypoint"], &host_config["Memory"]),
-        (&json!(["/bin/sh"]), &json!(64 << 20))
+        (&json!(["server"]), &json!(64 << 20))
     );
     assert!(
         host_config["RestartPolicy"].is_null()
@@ -567,7 +567,10 @@ async fn a_restore_and_a_run_of_one_project_wait_for_each_other() {
         }
         cluster.set_clocks(MIDNIGHT + 2 * HOUR);
         let error = cluster.run_job(1).await.unwrap_err();
-        assert_eq!(error.to_string(), "a restore in its project has not ended");
+        assert_eq!(
+            error.to_string(),
+            "a restore or a deploy in its project has not ended"
+        );
         while is_stopped() {
             assert_eq!(cluster.job_runs().len(), 2);
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -576,4 +579,70 @@ async fn a_restore_and_a_run_of_one_project_wait_for_each_other() {
     restored.unwrap();
     wait(40).await;
     assert_eq!(cluster.job_runs().len(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_keeps_a_deploy_off_its_data_but_not_the_removal_of_that() {
+    let version = |number| {
+        Service::with_volume("web")
+            .restarting()
+            .label(LABEL, SLOW)
+            .label("version", number)
+    };
+    let cluster = start(version("1")).await;
+    cluster.pass_hour(1).await;
+    let refused = cluster.docker(0).up(&[version("2")]).await;
+    assert_refused(refused, &["the job shop/web/report is running"]);
+    let services = [version("2")];
+    tokio::join!(cluster.compose_up(0, &services), async {
+        wait(20).await;
+        cluster.end_runs(0);
+    });
+    cluster.pass_hour(2).await;
+    cluster.runner();
+    cluster.docker(0).down(&services).await.unwrap();
+    assert!((cluster.hosts.iter()).all(|host| host.engine.state().volumes.is_empty()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_creates_no_volume_in_place_of_a_lost_one() {
+    let mut cluster = start(Service::with_volume("web").restarting().label(LABEL, QUICK)).await;
+    let host = cluster.running_host("shop-web-1");
+    cluster.forget_host(host).await;
+    cluster.pass_hour(1).await;
+    wait(300).await;
+    let other = (host + 1) % 3;
+    cluster
+        .assert_problem(other, &["shop/web has no container with its data"])
+        .await;
+    assert!(
+        [other, (host + 2) % 3]
+            .iter()
+            .all(|host| cluster.hosts[*host].engine.state().volumes.is_empty())
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_waits_for_its_dependency_and_fails_if_it_is_stopped() {
+    let cluster = SimulatedCluster::with_images().await;
+    cluster.set_clocks(MIDNIGHT + 60);
+    let web = web("@hourly trap 'exit 0' TERM; sleep 9000")
+        .label("com.docker.compose.depends_on", "db:service_healthy:false");
+    cluster
+        .compose_up(0, &[Service::stateless("db", 1), web])
+        .await;
+    wait(30).await;
+    cluster.with_container("shop-db-1", |engine, id| engine.set_unhealthy(id, true));
+    cluster.pass_hour(1).await;
+    assert!(cluster.job_runs().is_empty());
+    cluster.with_container("shop-db-1", |engine, id| engine.set_unhealthy(id, false));
+    wait(30).await;
+    let (host, run) = cluster.open_runs().remove(0);
+    cluster.engine(host).act("stop", &run.id).await.unwrap();
+    wait(5).await;
+    let last = cluster.job(0).await.last.unwrap();
+    assert_eq!(
+        (last.outcome, last.exit_code),
+        (JobOutcome::Failed, Some(0))
+    );
 }

@@ -17,6 +17,8 @@ const MAX_JOBS: usize = 32;
 /// The suffixes of a job's further labels.
 pub const TIMEZONE: &str = "timezone";
 pub const TIMEOUT: &str = "timeout";
+/// The value of [`label::REVISION`] for the runs of a service of Compose.
+pub const COMPOSE_REVISION: &str = "compose-job";
 /// The labels of a service that its runs get. Any other one could make a proxy send them traffic.
 #[rustfmt::skip]
 const INHERITED_LABELS: [&str; 10] = [
@@ -92,7 +94,8 @@ fn parse_command(text: &str) -> Result<Vec<String>> {
     let invalid = |problem: &str| {
         Error::invalid(problem).with_hint("write a line of a crontab without a user, such as 0 3 * * * python manage.py send_invoices")
     };
-    if text.starts_with(['*', '?']) {
+    let first_word = text.split_whitespace().next().unwrap_or_default();
+    if Calendar::parse(&format!("* * * * {first_word}")).is_ok() {
         return Err(invalid("a schedule has 5 fields, and none for seconds"));
     }
     if !needs_shell(&text) {
@@ -169,18 +172,31 @@ impl Job {
         })
     }
 
-    /// Returns the settings of a run, given those of a replica. It has nothing by which it could get traffic, or start again.
+    /// Returns the settings of a run, given those of a replica and of its image. It has nothing by which it could get traffic, or start again.
     ///
     /// It counts as a command of the service API, also in a service of Compose. So Compose neither lists nor removes it.
-    pub fn run_settings(&self, name: &str, mut settings: Settings) -> Settings {
+    pub fn run_settings(&self, name: &str, mut settings: Settings, image: &Value) -> Settings {
+        let revision = if settings.labels().is_applied() {
+            "job"
+        } else {
+            COMPOSE_REVISION
+        };
         settings.json["Labels"] = json!(settings.labels().select(&INHERITED_LABELS));
         settings.set_label(labels::JOB, name);
         settings.set_label(labels::ONE_OFF, "True");
-        settings.set_label(labels::CONFIG_HASH, "job");
-        settings.set_label(label::REVISION, "job");
-        // An entrypoint that ignores its arguments would start a second server.
-        settings.json["Entrypoint"] = json!(self.command[..1]);
-        settings.json["Cmd"] = json!(self.command[1..]);
+        settings.set_label(labels::CONFIG_HASH, revision);
+        settings.set_label(label::REVISION, revision);
+        let own = Some(settings.json.field("Entrypoint")).filter(|own| !own.is_null());
+        let mut command = &self.command[..];
+        if ignores_arguments(own.unwrap_or(&image["Entrypoint"])) {
+            *settings.json.field_mut("Entrypoint") = json!(command[..1]);
+            command = &command[1..];
+        }
+        *settings.json.field_mut("Cmd") = json!(command);
+        // The signal of a server can mean something else to the command, and process 1 ignores those that it does not handle.
+        settings.json["StopSignal"] = "SIGTERM".into();
+        let init = settings.json.field_mut("HostConfig").field_mut("Init");
+        *init = init.as_bool().unwrap_or(true).into();
         settings.json["Healthcheck"] = json!({"Test": ["NONE"]});
         // Docker's DNS also resolves a host name.
         let dropped = ["Hostname", "MacAddress", "ExposedPorts", "Tty", "OpenStdin"];
@@ -210,6 +226,24 @@ impl Job {
     }
 }
 
+/// Whether an entrypoint is a shell that would run its own script, or only the first word, in place of a command.
+fn ignores_arguments(entrypoint: &Value) -> bool {
+    let words = Vec::from_iter(entrypoint.texts());
+    let is_shell = |word: &str| {
+        ["sh", "ash", "bash", "dash"].contains(&word.rsplit('/').next().unwrap_or(word))
+    };
+    let takes_script =
+        |word: &&str| word.starts_with('-') && !word.starts_with("--") && word.contains('c');
+    let passes_on = |word: &&str| ["$@", "${@", "$*"].iter().any(|text| word.contains(text));
+    let Some(shell) = words.iter().position(|word| is_shell(word)) else {
+        return false;
+    };
+    let mut options = words[shell + 1..]
+        .iter()
+        .take_while(|word| word.starts_with('-'));
+    options.any(takes_script) && !words.iter().any(passes_on)
+}
+
 fn remove_fields(object: &mut Value, names: &[&str]) {
     (object.object_mut()).retain(|name, _| !names.contains(&name.as_str()));
 }
@@ -221,6 +255,40 @@ mod tests {
     fn command(line: &str) -> Result<Vec<String>> {
         let mut jobs = Job::all(Labels(&json!({"arpanet.job.nightly": line})))?;
         Ok(jobs.remove("nightly").unwrap().command)
+    }
+
+    #[test]
+    fn a_run_keeps_each_entrypoint_that_can_start_its_command() {
+        let jobs = Job::all(Labels(&json!({"arpanet.job.nightly": "@daily rake clean"}))).unwrap();
+        let run = |own: Value, of_image: Value| {
+            let (settings, image) = (
+                Settings {
+                    json: json!({"Entrypoint": own}),
+                },
+                json!({"Entrypoint": of_image}),
+            );
+            let json = jobs["nightly"]
+                .run_settings("nightly", settings, &image)
+                .json;
+            json!([json["Entrypoint"], json["Cmd"]])
+        };
+        for kept in [
+            json!(["/entrypoint.sh"]),
+            json!(["sh", "/run.sh", "-c"]),
+            json!(["sh", "-c", "exec \"$@\"", "--"]),
+        ] {
+            assert_eq!(
+                run(kept.clone(), json!(["sh", "-c"])),
+                json!([kept, ["rake", "clean"]])
+            );
+            assert_eq!(run(json!(null), kept), json!([null, ["rake", "clean"]]));
+        }
+        for replaced in [
+            json!(["/bin/sh", "-c", "server"]),
+            json!(["tini", "--", "bash", "-ec"]),
+        ] {
+            assert_eq!(run(json!(null), replaced), json!([["rake"], ["clean"]]));
+        }
     }
 
     #[test]
@@ -252,7 +320,13 @@ mod tests {
                 ["/bin/sh", "-c", text]
             );
         }
-        for line in ["@daily", "0 3 * * *", "0 0 3 * * * rake", "@daily echo 'a"] {
+        for line in [
+            "@daily",
+            "0 3 * * *",
+            "0 0 3 * * * rake",
+            "0 0 3 * * mon-fri rake",
+            "@daily echo 'a",
+        ] {
             assert!(command(line).is_err(), "{line}");
         }
     }

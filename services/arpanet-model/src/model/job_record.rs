@@ -29,6 +29,14 @@ pub struct KnownJob {
     pub since: u64,
 }
 
+impl KnownJob {
+    /// Whether both differ at most in their time.
+    pub fn is_same(&self, other: &Self) -> bool {
+        (&self.timetable, self.removed_at, self.is_stopped)
+            == (&other.timetable, other.removed_at, other.is_stopped)
+    }
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobRecord {
@@ -41,6 +49,8 @@ pub struct JobRecord {
     pub settled: u64,
     /// Why the container of the due run could not be created, or else empty.
     pub obstacle: String,
+    /// The nodes on which a restore or a deploy keeps runs from starting.
+    pub paused_by: BTreeSet<NodeAddr>,
     pub claim: Option<Claim>,
     pub last: Option<JobRun>,
     last_success: Option<u64>,
@@ -88,10 +98,19 @@ impl JobRecord {
         }
         let active = known.filter(|known| !known.is_stopped);
         if self.timetable.as_ref() != active.map(|known| &known.timetable) {
+            let since = known.map_or(now, |known| known.since.min(now));
+            // A run that is late has been reported, and that must last.
+            let cause = self.take_obstacle();
+            self.skip_until(since.saturating_sub(MAX_LATENESS), &cause);
             self.timetable = active.map(|known| known.timetable.clone());
-            let since = active.map_or(now, |known| known.since.min(now));
-            self.settled = self.settled.max(since);
-            self.obstacle.clear();
+            self.settled = self.settled.max(if active.is_some() { since } else { now });
+        }
+    }
+
+    fn take_obstacle(&mut self) -> String {
+        match std::mem::take(&mut self.obstacle) {
+            obstacle if obstacle.is_empty() => "the cluster could not start it".to_owned(),
+            obstacle => obstacle,
         }
     }
 
@@ -106,21 +125,18 @@ impl JobRecord {
         self.settled = self.settled.max(end);
     }
 
-    /// Grants a claim unless a run is open. Its run stands for the last time that is due.
+    /// Grants a claim unless a run is open, or the job is paused. Its run stands for the last time that is due.
     pub fn grant(&mut self, mut claim: Claim, now: u64) {
         let has_run =
             (self.last.as_ref()).is_some_and(|last| last.container == claim.run.container);
-        if has_run || self.claim.is_some() {
+        if has_run || self.claim.is_some() || !self.paused_by.is_empty() {
             return;
         }
         if let Some((_, last)) = self
             .calendar()
             .and_then(|own| own.between(self.settled, now))
         {
-            let cause = match std::mem::take(&mut self.obstacle) {
-                obstacle if obstacle.is_empty() => "the cluster could not start it".to_owned(),
-                obstacle => obstacle,
-            };
+            let cause = self.take_obstacle();
             self.skip_until(last - 1, &cause);
             claim.run.scheduled = Some(last);
         } else if !claim.is_requested {
@@ -134,16 +150,20 @@ impl JobRecord {
         self.claim = Some(claim);
     }
 
+    /// Ends a claim whose container no process may start yet. Its time is then due again.
+    pub fn revoke_unstarted(&mut self) {
+        if let Some(Claim { run, .. }) = self.claim.take_if(|claim| claim.starter.is_none())
+            && self.settled == run.started
+        {
+            self.settled = run.scheduled.map_or(self.settled, |time| time - 1);
+        }
+    }
+
     /// Stores the result of a run. It replaces the verdict that the run is lost.
     pub fn finish(&mut self, run: &JobRun) {
-        if let Some(claim) = self
-            .claim
-            .take_if(|claim| claim.run.container == run.container)
-        {
-            // No process can start the container any more, so its time is due again.
-            if claim.starter.is_none() && self.settled == claim.run.started {
-                self.settled = claim.run.scheduled.map_or(self.settled, |time| time - 1);
-            }
+        if self.claim_of(&run.container).is_some() {
+            self.revoke_unstarted();
+            self.claim = None;
             self.skip_until(run.ended.unwrap_or_default(), OVERLAP);
         } else if (self.last.as_ref()).is_none_or(|last| last.container != run.container) {
             return;

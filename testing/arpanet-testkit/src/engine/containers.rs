@@ -529,7 +529,11 @@ impl EngineState {
         self.emit_container("kill", id, Some(signal));
         let is_full = self.ailment() == Some(Ailment::DiskFull);
         let container = self.containers.get_mut(id).unwrap();
-        container.end(128 + signal);
+        let is_trapped = signal == 15
+            && container.body["Cmd"]
+                .to_string()
+                .contains("trap 'exit 0' TERM");
+        container.end(if is_trapped { 0 } else { 128 + signal });
         container.is_listed_as_running = is_full;
         container.is_expected = false;
         self.emit_container("die", id, None);

@@ -15,7 +15,7 @@ use super::compose::applied;
 use super::prune_filters::PruneFilters;
 use crate::docker::Json;
 use crate::error::{Error, Fault, Result};
-use crate::inventory::Inventories;
+use crate::inventory::{Inventories, job_runs};
 use crate::networks::{is_cluster_copy, wait_on};
 use crate::transport::requests::ReleaseKeepers;
 use crate::transport::{Engine, Nodes, Request, Response, Site, proxy, response};
@@ -118,6 +118,10 @@ async fn find_used(site: &Site, reference: &str, request: Request) -> Result<Vec
 
 async fn inspect(inventories: &Inventories, reference: &str, request: Request) -> Result<Response> {
     let (site, client) = (&*inventories.site, Client::of(&request));
+    if client.is_compose() {
+        // `down` removes only a network without containers.
+        job_runs::remove_orphans(inventories).await;
+    }
     let copies = find_used(site, reference, request).await?.into_iter();
     let copies = copies.map(|(engine, copy)| {
         crate::networks::note_copy(&engine, &copy);

@@ -3,7 +3,7 @@
 use arpanet_core::NodeAddr;
 use arpanet_core::job::{JobOutcome, JobRun};
 
-use super::{RESTORING, check_can_run, learn};
+use super::{PAUSED, check_can_run, learn};
 use crate::decisions::request::ContainerRequest;
 use crate::deployments::creator::{self, Creator};
 use crate::deployments::{command, provisions};
@@ -40,7 +40,7 @@ pub(crate) async fn create(
     let job = Job::all(template.settings.labels())?.remove(name);
     let job = job.ok_or_else(|| Error::not_found(format!("{service} has no job {name}")))?;
     let (image_name, image) = Box::pin(images::provide(services, revision)).await?;
-    let mut settings = job.run_settings(name, template.settings);
+    let mut settings = job.run_settings(name, template.settings, &image.latest.content.settings);
     if template.spec.is_some() {
         image_labels::distinguish_own(&mut settings, image.latest.content.labels());
     }
@@ -100,23 +100,22 @@ pub(super) async fn synchronize(
     let inventories = &services.inventories;
     let desired = inventories.desired(&split_id(id).0);
     learn(services, &desired).await?;
-    let mut is_paused = false;
     let change = |record: &mut JobRecord, consensus: &Consensus| {
-        is_paused = consensus.is_paused;
+        let is_paused = !record.paused_by.is_empty();
         if is_paused && record.is_due(consensus.now) {
-            RESTORING.clone_into(&mut record.obstacle);
+            PAUSED.clone_into(&mut record.obstacle);
         }
         // A restore stops a service only for a moment. A node that returns from a partition must not bring an earlier schedule back.
         if !is_paused && consensus.generation <= desired.generation() {
-            record.adopt(inventories.jobs.known(id).as_ref(), consensus.now);
+            record.adopt(consensus.known.as_ref(), consensus.now);
         }
         if let Some(run) = find_lost(services, record, |run| consensus.absent.contains(&run.node)) {
             record.finish(&run);
         }
     };
     let record = inventories.change_job(id, change).await?;
-    if is_paused {
-        return Err(Error::conflict(RESTORING).with_hint("wait for its end"));
+    if !record.paused_by.is_empty() {
+        return Err(Error::conflict(PAUSED).with_hint("wait for its end"));
     }
     Ok((record, desired))
 }
@@ -135,14 +134,15 @@ pub(super) async fn launch(
     };
     let mut claim = Box::pin(create(services, id, revision)).await?;
     claim.is_requested = is_requested;
-    // The copy of an image can take minutes.
-    let desired = inventories.desired(&desired.service());
-    let is_current = desired
-        .current()
-        .is_some_and(|own| own.template == revision.template)
-        && check_can_run(services, &desired).is_ok();
     let change = |record: &mut JobRecord, consensus: &Consensus| {
-        if is_current && consensus.generation <= desired.generation() {
+        // The copy of an image can have taken minutes.
+        let desired = inventories.desired(&desired.service());
+        if desired
+            .current()
+            .is_some_and(|own| own.template == revision.template)
+            && consensus.generation <= desired.generation()
+            && check_can_run(services, &desired).is_ok()
+        {
             record.grant(claim.clone(), consensus.now);
         }
     };

@@ -10,6 +10,7 @@ mod scheduler;
 
 use std::collections::BTreeMap;
 
+use arpanet_core::application::ServingState;
 use arpanet_core::job::JobStatus;
 
 pub(super) use self::request::begin;
@@ -19,11 +20,12 @@ use crate::error::{Error, Result};
 use crate::inventory::job_ledger::{self, NO_MAJORITY, split_id};
 use crate::model::job::Job;
 use crate::model::job_record::KnownJob;
-use crate::model::{ContainerSummary, DesiredState, ServiceId};
+use crate::model::{AnyContainer, ContainerSummary, DesiredState, EngineInfo, ServiceId};
 use crate::services::Services;
 use crate::services::revisions::custody;
+use crate::transport::Nodes;
 
-const RESTORING: &str = "a restore in its project has not ended";
+const PAUSED: &str = "a restore or a deploy in its project has not ended";
 
 /// Fails while any data of the service's project is incomplete. Unlike the [pause](crate::inventory::job_runs::pause) of a restore, this outlasts a crash.
 fn check_no_restore(services: &Services, service: &ServiceId) -> Result<()> {
@@ -34,7 +36,7 @@ fn check_no_restore(services: &Services, service: &ServiceId) -> Result<()> {
             && ServiceId::from_name(&name).project() == service.project()
             && !inventories.is_given_up(&holder)
         {
-            return Err(Error::conflict(RESTORING).with_hint("wait for its end"));
+            return Err(Error::conflict(PAUSED).with_hint("wait for its end"));
         }
     }
     Ok(())
@@ -48,32 +50,80 @@ fn check_can_run(services: &Services, desired: &DesiredState) -> Result<()> {
     let is_current = |known: &&ContainerSummary| {
         known.has_replica_name() && !known.is_unstarted() && !desired.is_outdated(*known)
     };
-    // The next revision can have converted the data.
-    let has_other_writer = |known: &&ContainerSummary| {
-        known.is_running && known.has_exclusive_data() && desired.is_outdated(*known)
+    let has_data = desired.current().is_some_and(|current| current.has_data);
+    // The next revision can convert the data.
+    let is_other_writer = |known: &&ContainerSummary| {
+        let can_run = known.is_running || known.is_unstarted();
+        can_run && known.has_exclusive_data() && desired.is_outdated(*known)
     };
-    if desired.is_stopped() {
-        Err(Error::conflict(format!("{service} is stopped")).with_hint("start it first"))
-    } else if replicas.iter().any(has_other_writer)
+    let (problem, hint) = if desired.is_stopped() {
+        (format!("{service} is stopped"), "start it first")
+    } else if replicas.is_empty() && has_data {
+        // The engine would create a volume that the cluster has lost.
+        (
+            format!("{service} has no container with its data"),
+            "restore or deploy the service",
+        )
+    } else if replicas.iter().any(is_other_writer)
         || !(replicas.is_empty() || replicas.iter().any(is_current))
     {
-        Err(
-            Error::conflict(format!("a deploy of {service} has not ended"))
-                .with_hint("wait for its end, or deploy the service again"),
+        (
+            format!("a deploy of {service} has not ended"),
+            "wait for its end, or deploy the service again",
+        )
+    } else if let Some(other) = find_unready(services, &service, &replicas) {
+        (
+            format!("{other} is not ready"),
+            "wait for it; arpanet2 status shows whether it has a problem",
         )
     } else {
-        Ok(())
+        return Ok(());
+    };
+    Err(Error::conflict(problem).with_hint(hint))
+}
+
+/// Returns a service for which a run must wait, as after a power cut: its own while that starts, or one in its `depends_on` that should serve.
+fn find_unready(
+    services: &Services,
+    service: &ServiceId,
+    replicas: &[&ContainerSummary],
+) -> Option<ServiceId> {
+    let (inventories, nodes) = (&services.inventories, services.site.nodes());
+    let any_is = |all: &[&ContainerSummary], state| {
+        all.iter()
+            .any(|known| is_live(&nodes, known) && known.state() == state)
+    };
+    if any_is(replicas, ServingState::Starting) && !any_is(replicas, ServingState::Running) {
+        return Some(service.clone());
     }
+    let current = replicas.iter().find(|known| known.has_replica_name())?;
+    let dependencies = current
+        .labels()
+        .dependencies()
+        .filter(|own| !own.awaits_completion);
+    let project = service.project()?;
+    dependencies
+        .map(|own| ServiceId::in_project(project, own.service))
+        .find(|other| {
+            let desired = inventories.desired(other);
+            desired.numbers().any(|number| desired.should_run(number))
+                && !any_is(
+                    &inventories.replicas_of(&nodes, other),
+                    ServingState::Running,
+                )
+        })
+}
+
+fn is_live(nodes: &Nodes, known: &ContainerSummary) -> bool {
+    (nodes.container(&known.id))
+        .is_some_and(|(node, _)| node.engine.is_some() && node.is(EngineInfo::responds))
 }
 
 /// Whether a service is stopped. `None` during a deploy, which can stop it for a moment.
 fn is_stopped(services: &Services, desired: &DesiredState) -> Option<bool> {
     let (service, nodes) = (desired.service(), services.site.nodes());
     let is_replaced = |known: &&ContainerSummary| {
-        let is_live = nodes
-            .container(&known.id)
-            .is_some_and(|(node, _)| node.engine.is_some());
-        is_live && (!known.has_replica_name() || known.is_unstarted())
+        is_live(&nodes, known) && (!known.has_replica_name() || known.is_unstarted())
     };
     let is_changing = desired.pending().is_some()
         || services

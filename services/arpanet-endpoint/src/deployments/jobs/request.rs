@@ -44,7 +44,7 @@ pub(in crate::deployments) async fn begin(
             format!("{id} is already running on {node}"),
         )
         .with_hint(format!(
-            "wait for its end, or stop the container {container}"
+            "wait for its end, or end it with docker --context arpanet2 stop {container}"
         )));
     }
     super::check_can_run(&services, &desired)?;
@@ -67,8 +67,8 @@ pub(in crate::deployments) async fn begin(
         let kind = match (run.outcome, run.exit_code) {
             (JobOutcome::TimedOut, _) => ErrorKind::Timeout,
             (JobOutcome::Lost, _) => ErrorKind::Unavailable,
+            (JobOutcome::Failed, None | Some(0)) | (_, None) => ErrorKind::Conflict,
             (_, Some(code)) => return Ok(code),
-            (_, None) => ErrorKind::Conflict,
         };
         Err(Error::new(
             kind,

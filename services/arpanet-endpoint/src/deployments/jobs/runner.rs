@@ -7,14 +7,14 @@ use arpanet_core::job::{JobOutcome, JobRun};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{RESTORING, check_no_restore, launch};
+use super::launch;
 use crate::deployments::command;
-use crate::docker::{Container, Json, Status};
+use crate::docker::{Container, ContainerId, Json, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::job_ledger::{self, Consensus, split_id};
 use crate::model::ContainerSummary;
 use crate::model::job_record::{Claim, JobRecord};
-use crate::services::Services;
+use crate::services::{Services, fencing};
 use crate::transport::history;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,26 +87,17 @@ impl Runner<'_> {
         (self.services.inventories.jobs.now(&self.services.site)).as_secs()
     }
 
-    fn is_leftover(self) -> bool {
-        let inventory = self.services.site.inventory();
-        (inventory.containers.values())
-            .any(|known| known.name.as_str() == self.name && is_leftover(known))
-    }
-
     async fn complete(self) -> Result<()> {
         let (engine, inventories) = (&self.services.site.local, &self.services.inventories);
         let container = engine.inspect(self.name).await.unless(Fault::NotFound)?;
         let is_new = container
             .as_ref()
             .is_some_and(|own| own.status() == Status::Created);
-        if is_new {
-            check_no_restore(self.services, &split_id(self.id).0)?;
-        }
         // This node's copy can have a claim that no majority has stored.
         let confirmation = inventories.change_job(self.id, |record, consensus| {
             if let Some(claim) = record.claim_of(self.name) {
                 claim.is_unattended = false;
-                if claim.starter.is_none() && !consensus.is_paused {
+                if claim.starter.is_none() && is_new {
                     (claim.starter, claim.run.started) =
                         (Some(inventories.jobs.process), consensus.now);
                 }
@@ -121,12 +112,7 @@ impl Runner<'_> {
         let is_requested = claim.as_ref().is_some_and(|claim| claim.is_requested);
         let run = match (claim, container) {
             (Some(claim), Some(container)) => self.execute(claim, &container, doubt).await?,
-            (Some(claim), None) => failed(
-                claim.run,
-                "its container was removed, so its result is unknown",
-            ),
-            // Its claim can still arrive.
-            (None, _) if is_new && !self.is_leftover() => return Ok(()),
+            (Some(claim), None) => failed(claim.run, "its container was removed"),
             (None, _) => {
                 return doubt.and(launch::remove(self.services, self.name, engine.node).await);
             }
@@ -158,9 +144,8 @@ impl Runner<'_> {
         let (services, mut run) = (self.services, claim.run);
         let (engine, id) = (&services.site.local, container.id());
         if container.status() == Status::Created {
-            let starter = claim.starter.ok_or_else(|| Error::conflict(RESTORING))?;
             // After a power cut, an engine might not know that it has started a container.
-            if starter != services.inventories.jobs.process {
+            if claim.starter != Some(services.inventories.jobs.process) {
                 return Ok(failed(
                     run,
                     "the agent of its node has ended during its start",
@@ -200,6 +185,7 @@ impl Runner<'_> {
             ),
             None => Some(self.now()),
         };
+        let is_stopped = code == 0 && !is_late && self.was_stopped(id).await;
         run.exit_code = Some(code);
         (run.outcome, run.cause) = match limit.filter(|_| is_late) {
             Some(limit) => {
@@ -209,6 +195,10 @@ impl Runner<'_> {
                     format!("it was stopped, because it has not ended within {limit}"),
                 )
             }
+            None if is_stopped => (
+                JobOutcome::Failed,
+                "a command or its engine has stopped it".to_owned(),
+            ),
             None if code == 0 => (JobOutcome::Succeeded, String::new()),
             None if state["OOMKilled"] == true => {
                 (JobOutcome::Failed, "it has run out of memory".to_owned())
@@ -220,6 +210,17 @@ impl Runner<'_> {
             None => (JobOutcome::Failed, format!("it has exited with {code}")),
         };
         Ok(run)
+    }
+
+    /// Whether a container has ended by a signal of its engine. Many programs exit with 0 then, although their work is not done.
+    async fn was_stopped(self, id: &ContainerId) -> bool {
+        let refreshed = self.services.inventories.refresh_containers(&[id]).await;
+        if refreshed.is_err_and(|error| error.is_unavailable()) {
+            return true;
+        }
+        let inventory = self.services.site.inventory();
+        (inventory.containers.get(id))
+            .is_some_and(|known| known.is_stopped_by_command() || known.is_interrupted())
     }
 
     /// Returns why a run must end early. Fails with the `doubt` as soon as a majority can confirm the claim.
@@ -239,6 +240,8 @@ impl Runner<'_> {
             // One other node is no majority either.
             if connected.elapsed() >= ISOLATION_TIME && job_ledger::members(site).len() > 2 {
                 return Ok("it was stopped, because its node was cut off from the majority");
+            } else if fencing::is_removed(site).await == Ok(true) {
+                return Ok("it was stopped, because its node was forgotten");
             } else if deployed.elapsed() >= ORPHAN_TIME {
                 return Ok("it was stopped, because its service was removed");
             } else if record.claim_of(self.name).is_none() && record.settled > started {

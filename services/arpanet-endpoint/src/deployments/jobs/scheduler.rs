@@ -15,6 +15,7 @@ use crate::deployments::state;
 use crate::docker::labels;
 use crate::error::Result;
 use crate::inventory::job_ledger::{self, split_id};
+use crate::inventory::job_runs;
 use crate::model::{AnyContainer, ServiceId, stable_hash};
 use crate::services::Services;
 use crate::transport::ClusterLock;
@@ -155,6 +156,7 @@ fn needs_write(services: &Services, id: &str) -> bool {
     let age = ledger.arrivals.lock().get(id).map(Instant::elapsed);
     let has_work = adopted != record
         || (is_in_use && age.is_none())
+        || (record.paused_by.contains(&site.local.node) && !job_runs::is_paused(site, id))
         || (record.is_due(now) && (record.claim.is_none() || age > Some(REFRESH_INTERVAL)))
         || launch::find_lost(services, &record, is_absent).is_some();
     has_work && job_ledger::has_majority(site) && !site.is_hidden()

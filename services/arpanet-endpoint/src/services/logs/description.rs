@@ -7,6 +7,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::docker::labels;
+use crate::inventory::desired::copies::removal_mark;
+use crate::model::job::COMPOSE_REVISION;
 use crate::model::{
     AnyContainer, ContainerSummary, DesiredState, DesiredStates, Place, ServiceId,
     split_temporary_of,
@@ -29,6 +31,8 @@ pub(crate) struct Log {
     /// See [`AnyContainer::placed_at`]. With the replica, it identifies a container and its excerpts.
     pub(crate) placed_at: u64,
     pub(crate) is_applied: bool,
+    /// Whether it belongs to the service API, and a node of version 0.1.6 can remove its project without a [`removal_mark`].
+    pub(crate) ends_with_service: bool,
     pub(crate) is_command: bool,
     /// Whether the container was rolled back. For an excerpt, it can also have crashed.
     pub(crate) has_failed: bool,
@@ -68,7 +72,9 @@ impl Log {
             revision: container.revision(),
             number: None,
             placed_at: container.placed_at(),
-            is_applied: all_labels.is_applied(),
+            is_applied: all_labels.is_applied()
+                && all_labels.get(labels::CONFIG_HASH) != COMPOSE_REVISION,
+            ends_with_service: all_labels.is_applied(),
             is_command: all_labels.is_command(),
             has_failed: container.place() == Place::Failed && !is_move,
             is_excerpt: false,
@@ -89,7 +95,11 @@ impl Log {
     }
 
     /// Sets the number of its revision, unless it has one, or the history of its service lacks that revision.
+    /// A container that was rolled back gets none, even if the same deploy succeeds later.
     pub(crate) fn find_number(&mut self, states: &DesiredStates) {
+        if self.has_failed && !self.is_excerpt {
+            return;
+        }
         let history = states.get(&self.service).into_iter();
         let mut history = history.flat_map(DesiredState::history);
         let found = history.find(|revision| revision.id == self.revision);
@@ -109,7 +119,22 @@ impl Log {
             0 => created.unwrap_or_default().as_nanos().try_into(),
             time => Ok(time),
         };
-        is_removed(states, &self.service, time.unwrap_or(0), self.is_applied)
+        // A failed first `up` leaves logs without any tombstone. They are not for a customer who gets that name.
+        let services = || {
+            states
+                .values()
+                .filter(|own| own.project() == self.project() && own.keeps_project())
+        };
+        let has_other_manager = !self.is_applied
+            && services().next().is_some()
+            && services().all(DesiredState::is_applied);
+        has_other_manager
+            || is_removed(
+                states,
+                &self.service,
+                time.unwrap_or(0),
+                self.ends_with_service,
+            )
     }
 }
 
@@ -131,38 +156,26 @@ impl Scope {
     }
 }
 
-/// Returns the name of the tombstone that deletes the logs of a service without a desired state, or with an empty name those of a whole project.
-/// No service can have that name.
-pub(crate) fn removal_mark(project: &str, service: &str) -> ServiceId {
-    ServiceId::in_project(project, &format!("{service}*"))
-}
-
-/// Whether what a service has produced at a time, in nanoseconds since 1970, has ended with that service or its project.
+/// Whether what a service has produced at a time, in nanoseconds since 1970, has ended with its project, or by the call `remove`.
 ///
 /// This follows from tombstones. So it also holds on a node that was down at the removal, and after another customer has got the name.
-/// Compose also removes a service to create it again, so only the end of its project counts.
+/// Compose and rollbacks also remove services, so a service's own tombstone counts only if nothing of its project has lasted, or with `ends_with_service`.
 pub(crate) fn is_removed(
     states: &DesiredStates,
     service: &str,
     time: u64,
-    is_applied: bool,
+    ends_with_service: bool,
 ) -> bool {
     let (project, name) = service.split_once('/').unwrap_or_default();
     let is_later = |name: &str| states.get(name).is_some_and(|own| own.removed_at() > time);
-    let marks = ["", name].map(|name| removal_mark(project, name).to_string());
-    if marks.iter().any(|mark| is_later(mark)) {
-        return true;
-    } else if is_applied {
-        return is_later(service);
-    }
-    let in_project = || states.values().filter(|own| own.project() == project);
     let has_lasted = |own: &DesiredState| {
         // An updater has removed the last container, and the history has returned with the next one.
         let has_returned =
             (own.history().last()).is_some_and(|first| first.generation < own.removed_at());
         let is_continuous = !own.exists() || own.removed_at() <= time || has_returned;
-        own.keeps_project() && !own.is_applied() && is_continuous
+        own.project() == project && own.keeps_project() && is_continuous
     };
-    let has_other_manager = |own: &DesiredState| own.exists() && own.is_applied();
-    (is_later(service) || in_project().any(has_other_manager)) && !in_project().any(has_lasted)
+    let marks = ["", name].map(|name| removal_mark(project, name).to_string());
+    marks.iter().any(|mark| is_later(mark))
+        || (is_later(service) && (ends_with_service || !states.values().any(has_lasted)))
 }

@@ -21,7 +21,7 @@ services:
   web:
     image: arpanet2-lab
     entrypoint: [sh, -c, "sleep 9000"]
-    init: true
+    stop_grace_period: 1s
     restart: unless-stopped
     scale: 3
     ports: ["8080:80"]
@@ -30,9 +30,18 @@ services:
     labels:
       arpanet.job.tick: '* * * * * echo "$$GREETING $$(cat /run/secrets/key) $$(date +%H:%M)"'
       arpanet.job.fails: "@yearly sh -c 'echo 100% broken >&2; exit 7'"
+      arpanet.job.traps: "0 0 29 2 * trap 'exit 0' TERM; echo begun; sleep 9000 & wait"
       GUIDE
 secrets:
   key: {file: key.txt}
+"#;
+
+const STOP_A_RUN: &str = r#"
+(arpanet2 jobs run traps || echo "code $?") >traps.txt 2>&1 &
+until grep -qs begun traps.txt; do sleep 0.2; done
+docker stop "$(docker ps -q --filter name=job-traps)"
+wait
+cat traps.txt
 "#;
 
 /// Waits for a successful run of `tick` after a scheduled time, and returns it.
@@ -71,6 +80,9 @@ fn a_job_of_each_minute_outlasts_the_node_that_ran_it(shop: &Shop) {
     );
     let status = shop.run("node3", "arpanet2 status --check 2>&1 || echo degraded");
     assert_contains(&status, &["the job shop/web/fails has failed", "degraded"]);
+
+    let stopped = shop.run("node2", STOP_A_RUN);
+    assert_contains(&stopped, &["has stopped it", "code 1"]);
 
     let first = wait_for_tick(shop, "node1", 0);
     let container = first["container"].as_str().unwrap();

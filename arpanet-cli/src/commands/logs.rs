@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use arpanet_client::stdio_frames::{self, StdioFrameKind};
 use arpanet_client::{LogQuery, NodeClient};
+use arpanet_core::application::ApplicationService;
 use arpanet_core::deployment::{LogSearch, PastVersion, StatusFilter};
 use arpanet_core::roster::NodeRef;
 use arpanet_core::{ContainerName, Error, ErrorKind, NodeAddr, Result, ServiceName};
@@ -15,13 +16,13 @@ use clap::Args;
 
 use crate::context::CommandContext;
 use crate::error_output::usage_error;
-use crate::output::write_bytes;
+use crate::output::{print_message, write_bytes};
 use crate::service_lookup::{self, ContainerOrService};
 use crate::{container_lookup, node_lookup};
 
 #[derive(Debug, Args)]
 pub(crate) struct LogsArgs {
-    /// Print only the last lines of each replica
+    /// Print only the last lines of each replica, or the last requests of all
     #[arg(long, value_name = "LINES")]
     tail: Option<usize>,
     /// Continue with new output
@@ -30,13 +31,13 @@ pub(crate) struct LogsArgs {
     /// Print only the lines from this time on: an age such as 90s, 2h or 3d, a local time such as "2027-01-04 12:00", or 2027-01-04T12:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<SystemTime>,
-    /// Print only the lines up to this time, in the same forms
+    /// In a project, print only the lines up to this time, in the same forms
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "follow")]
     until: Option<SystemTime>,
-    /// Print only the lines that match a regular expression. With (?i) at its start, it ignores case
+    /// In a project, print only the lines that match a regular expression. With (?i) at its start, it ignores case
     #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]
     grep: Option<String>,
-    /// Begin each line with its time, in UTC
+    /// In a project, begin each line with its time, in UTC
     #[arg(short, long)]
     timestamps: bool,
     /// Only this node, by name or address. For a container, the default is this node, or else the only node that has it
@@ -48,7 +49,7 @@ pub(crate) struct LogsArgs {
     /// For a service, print only the output of the revision before the current one
     #[arg(long, conflicts_with_all = ["follow", "failed"])]
     previous: bool,
-    /// For a service, print only the output of the last version that has failed in its deploy, or has crashed
+    /// For a service or a project, print only the output of the last version that has failed in its deploy, or has crashed
     #[arg(long, conflicts_with = "follow")]
     failed: bool,
     /// For a service or a project, print the requests for its URLs instead: time, client, method, path, status and duration
@@ -121,8 +122,8 @@ pub(crate) async fn run(context: &CommandContext, args: &LogsArgs) -> Result<()>
         return requests::run(context, args).await;
     }
     match (&args.name, &args.service) {
-        (Some(ContainerOrService::Container(_)), _) if args.previous || args.failed => {
-            let message = "--previous and --failed need a service, not a container or a project";
+        (Some(ContainerOrService::Container(_)), _) if args.previous => {
+            let message = "--previous needs a service, not a container or a project";
             Err(usage_error(
                 message,
                 "use PROJECT/SERVICE, such as shop/web",
@@ -154,6 +155,9 @@ async fn print_service(context: &CommandContext, args: &LogsArgs, name: &str) ->
     match (result, args.query()) {
         // A node without Docker cannot search, but reads existing containers.
         (Err(error), Some(query)) if error.kind() == ErrorKind::Unsupported => {
+            print_message(
+                "warning: the logs of removed containers are missing, because this node has no Docker; run the command on a node with Docker",
+            );
             service::run(client, name, node, query).await
         }
         (result, _) => result,
@@ -183,12 +187,24 @@ async fn print_container_or_project(
     let is_project = in_projects
         .clone()
         .any(|service| service.name.starts_with(&prefix));
-    let owner = in_projects.find(|service| {
+    // The name of a removed replica or run begins with that of its service.
+    let has_prefix = |service: &&ApplicationService| {
+        name.as_str()
+            .starts_with(&format!("{}-", service.name.replace('/', "-")))
+    };
+    let former = in_projects
+        .clone()
+        .filter(has_prefix)
+        .max_by_key(|service| service.name.len());
+    let has_container = |service: &&ApplicationService| {
         service
             .containers
             .iter()
             .any(|own| own.name == name.as_str())
-    });
+    };
+    let owner = in_projects
+        .find(has_container)
+        .or(former.filter(|_| !is_project && !args.follow));
     if let Some(service) = owner {
         search.replica = Some(name.to_string());
         return search::run(&client, &service.name, search, args.timestamps).await;
@@ -198,7 +214,9 @@ async fn print_container_or_project(
     match (result, missing) {
         (Err(_), Some(missing)) if !is_project => Err(missing),
         (Err(error), None) if !is_project && error.kind() == ErrorKind::NotFound => {
-            Err(error.with_hint("--grep, --until and --timestamps need a project, or one of its services or replicas; docker logs reads other containers"))
+            let message = format!("{name} is neither a project, nor a replica or a command in one");
+            let hint = "for a container outside of a project, omit --grep, --until, --timestamps and --failed";
+            Err(Error::new(ErrorKind::NotFound, message).with_hint(hint))
         }
         (result, _) => result,
     }

@@ -38,7 +38,7 @@ impl Gaps {
         };
         let message = format!("the output is incomplete: {}", printable(&first.message));
         Err(Error::new(ErrorKind::Unavailable, message).with_hint(
-            "arpanet2 status shows the problems of nodes; --node and --since narrow the search",
+            "to search without that part, select a node with --node, or a later time with --since",
         ))
     }
 }

@@ -12,10 +12,10 @@ use crate::decisions::ownership::is_foreign;
 use crate::docker::{Container, Labels, labels};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::Deferred;
+use crate::inventory::desired::copies::removal_mark;
 use crate::model::{
     AnyContainer, ContainerSummary, DataKind, Intent, ReleaseKind, Removal, ServiceId, Transfer,
 };
-use crate::services::logs::removal_mark;
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::ending::End;
 use crate::services::replacement::{listing, members};
@@ -230,16 +230,19 @@ async fn remove_service(
         .extend(given_up.into_iter().map(|lost| lost.id));
     // A first deploy that has failed leaves only a state without replicas, and its log.
     let has_state = inventories.all_desired().contains_key(&service.to_string());
-    // Without one, the service can still have the logs of commands.
-    let subject = match &service {
-        ServiceId::InProject { project, name } if !has_state && members.is_empty() => {
-            removal_mark(project, name)
-        }
-        _ => service.clone(),
+    let (name, project) = (service.to_string(), service.project().unwrap_or_default());
+    let others = inventories.project(project);
+    let mark = match others
+        .values()
+        .any(|own| *own.name() != name && own.keeps_project())
+    {
+        true => removal_mark(project, &name[project.len() + 1..]),
+        false => removal_mark(project, ""),
     };
-    let intent = Some((&subject, Intent::Remove));
+    let mut intents = vec![(&mark, Intent::Remove)];
+    intents.extend((has_state || !members.is_empty()).then_some((&service, Intent::Remove)));
     // This comes first, so that no node repairs what the further steps remove.
-    inventories.store_command(intent, deferred).await?;
+    inventories.store_all(&intents, deferred).await?;
     for (engine, list) in &answers.found {
         for listed in list.iter().filter(|listed| is_own(*listed)) {
             let data = listed.data().into_iter();
@@ -260,7 +263,7 @@ async fn remove_service(
     }
 
     // An earlier removal or update can have left volumes that no container mounts.
-    let (project, mut foreign) = (service.project().unwrap_or_default(), BTreeSet::new());
+    let mut foreign = BTreeSet::new();
     for volume in site.nodes().iter().flat_map(Node::volumes) {
         let all_labels = Labels(&volume.labels);
         if ServiceId::declared(all_labels).as_ref() == Some(&service) {

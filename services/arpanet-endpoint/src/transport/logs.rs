@@ -16,6 +16,8 @@ use crate::error::{Error, Result};
 const HEADER_BYTES: usize = 8;
 /// Engines split a line after 16 KiB. Its pieces are joined up to this size.
 const MAX_LINE_BYTES: usize = 64 << 10;
+/// Such a piece with its time. With a terminal, only the time of the next piece shows its end.
+const TERMINAL_PIECE_BYTES: usize = "2027-01-04T12:00:00.000000000Z ".len() + (16 << 10);
 /// The stream in which an engine reports that it cannot read a log any further.
 const ENGINE_ERRORS: u8 = 3;
 
@@ -100,15 +102,33 @@ struct Parser {
 impl Parser {
     /// At the end, it also returns the lines that lack their line break.
     fn take_entry(&mut self, has_ended: bool) -> Result<Option<LogEntry>> {
-        while let Some((kind, piece)) = self.take_piece(has_ended) {
+        loop {
+            let is_whole =
+                |(_, text): &(_, Vec<u8>)| text.ends_with(b"\n") || text.len() >= MAX_LINE_BYTES;
+            if let Some(index) = self
+                .begun
+                .iter()
+                .position(|line| line.as_ref().is_some_and(is_whole))
+            {
+                return Ok(self.take_line(index));
+            }
+            let Some((kind, piece)) = self.take_piece(has_ended) else {
+                break;
+            };
             if kind == ENGINE_ERRORS {
                 return Err(Error::internal(String::from_utf8_lossy(&piece).trim_end()));
             }
             let (index, (time, text)) = (usize::from(kind == 2), split_time(&piece));
+            // All pieces of a line have the same time. A run can end without a line break.
+            let is_other_line = time.is_some()
+                && self.begun[index]
+                    .as_ref()
+                    .is_some_and(|(begun, _)| *begun != time);
+            let earlier = is_other_line.then(|| self.take_line(index)).flatten();
             let (_, line) = self.begun[index].get_or_insert((time, Vec::new()));
             line.extend_from_slice(text);
-            if text.ends_with(b"\n") || line.len() >= MAX_LINE_BYTES {
-                return Ok(self.take_line(index));
+            if earlier.is_some() {
+                return Ok(earlier);
             }
         }
         Ok(has_ended
@@ -123,6 +143,10 @@ impl Parser {
             let start = &buffer[..buffer.len().min(MAX_LINE_BYTES)];
             let is_whole = has_ended || start.len() == MAX_LINE_BYTES;
             let length = memchr::memchr(b'\n', start).map(|end| end + 1);
+            let has_next_piece = length.is_none_or(|length| length > TERMINAL_PIECE_BYTES)
+                && (start.get(TERMINAL_PIECE_BYTES..))
+                    .is_some_and(|rest| split_time(rest).0.is_some());
+            let length = has_next_piece.then_some(TERMINAL_PIECE_BYTES).or(length);
             let length = length.or(is_whole.then_some(start.len()))?;
             return Some((1, buffer.split_to(length)));
         }
@@ -199,5 +223,22 @@ mod tests {
             parse(&[b'x'; 2 * MAX_LINE_BYTES + 1], false).unwrap().len(),
             2
         );
+    }
+
+    #[test]
+    fn only_pieces_with_the_same_time_are_one_line() {
+        let mut next_run = frame(1, b"started\n");
+        next_run[HEADER_BYTES + 3] = b'7';
+        let lines = parse(&[frame(1, b"fatal"), next_run].concat(), false).unwrap();
+        assert_eq!(
+            Vec::from_iter(lines.iter().map(|(_, text)| text)),
+            ["fatal", "started"]
+        );
+        let piece = "x".repeat(16 << 10);
+        let lines = parse(
+            format!("{TIME} {piece}{TIME} {piece}{TIME} end\r\n").as_bytes(),
+            false,
+        );
+        assert!(lines.unwrap() == [(OutputStream::Stdout, format!("{piece}{piece}end"))]);
     }
 }

@@ -126,8 +126,8 @@ fn sum(counts: &BTreeMap<String, usize>) -> usize {
 async fn a_deploy_and_a_command_cost_as_much_on_twelve_hosts_as_on_three() {
     let ([small, small_exec], [large, large_exec]) = (measure(3, 2).await, measure(12, 2).await);
     // Twelve hosts need more keepers, lists and lookups of the image, because each replica has its own host.
-    assert!(sum(&small) <= 186, "{small:#?}");
-    assert!(sum(&large) <= 214, "{large:#?}");
+    assert!(sum(&small) <= 192, "{small:#?}");
+    assert!(sum(&large) <= 220, "{large:#?}");
     assert_eq!(small_exec, large_exec);
     assert!(sum(&large_exec) <= 6, "{large_exec:#?}");
 }

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use crate::client::Service;
 use crate::cluster::{SimulatedCluster, wait};
+use crate::compose::{Compose, Flaw, Spec, with_programs};
 use crate::deployments::web;
 
 const WEEK: Duration = Duration::from_hours(7 * 24);
@@ -262,7 +263,7 @@ async fn times_and_the_tail_select_across_the_containers_of_a_replica() {
         ("shop/web", json!({"grep": "("})),
         ("shop/web", json!({"since": times[1], "until": times[0]})),
         ("shop/web", json!({"follow": true, "until": times[0]})),
-        ("shop", json!({"version": "failed"})),
+        ("shop", json!({"version": "previous"})),
         ("../shop", json!({})),
     ] {
         let error = cluster.try_search(1, name, search).await.unwrap_err();
@@ -550,12 +551,15 @@ async fn the_logs_of_compose_end_with_their_project() {
             .map(|own| own.on(0).restarting().label("version", version))
     };
     for version in ["1", "2"] {
+        docker.begin_compose_run();
         docker.up(&services(version)).await.unwrap();
         cluster.print("shop-web-1", [format!("mark web {version}")]);
         cluster.print("shop-db-1", [format!("mark db {version}")]);
         wait(60).await;
     }
-    docker.remove("shop-web-1", "force=1").await.unwrap();
+    let plain = cluster.docker(1);
+    plain.remove("shop-web-1", "force=1").await.unwrap();
+    docker.begin_compose_run();
     docker.up(&services("2")).await.unwrap();
     wait(1_000).await;
     let found = cluster.try_search(2, "shop", marks()).await.unwrap();
@@ -568,8 +572,10 @@ async fn the_logs_of_compose_end_with_their_project() {
         [1, 1, 2, 2]
     );
 
+    docker.begin_compose_run();
     docker.down(&[]).await.unwrap();
-    docker.up(&services("2")).await.unwrap();
+    docker.begin_compose_run();
+    docker.up(&[Service::stateless("api", 1)]).await.unwrap();
     assert_eq!(cluster.search("shop", marks()).await, [""; 0]);
     wait(90).await;
     assert_eq!(cluster.log_files(0).len(), 0);
@@ -589,6 +595,7 @@ async fn the_log_of_a_crash_ends_with_it_and_has_no_line_twice() {
     cluster.with_container("shop-job-1", |engine, id| engine.exit(id, 3));
     wait(5).await;
     docker.act("start", "shop-job-1").await.unwrap();
+    wait(5).await;
     cluster.print("shop-job-1", ["mark after the crash"]);
     assert!(
         cluster
@@ -633,4 +640,66 @@ async fn a_follower_gets_the_lines_of_later_containers_until_the_removal() {
         .await
         .unwrap();
     assert_eq!(next().await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_follower_gets_no_line_of_the_next_customer() {
+    for (name, removes_project) in [("shop", true), ("shop", false), ("shop/web", false)] {
+        let cluster = SimulatedCluster::with_images().await;
+        cluster.deploy_single("shop/web", 1).await;
+        cluster.print("shop-web-1", ["mark"; 1_000]);
+        let search = serde_json::from_value(json!({"follow": true})).unwrap();
+        let (api, request) = (cluster.api(1), RemovalRequest::default());
+        let events = api.search_logs(name, &search).await.unwrap();
+        wait(1).await;
+        match removes_project {
+            true => api.remove_project("shop", request).await.unwrap(),
+            false => api.remove_with("shop/web", request).await.unwrap(),
+        };
+        cluster.deploy_single("shop/web", 2).await;
+        let events = timeout(Duration::from_secs(60), events.count());
+        assert_eq!(events.await.unwrap(), 1_001);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rollback_keeps_the_logs_of_a_service_that_it_removes() {
+    let cluster = SimulatedCluster::with_images().await;
+    for name in ["shop/web", "shop/worker"] {
+        cluster.deploy_single(name, 1).await;
+    }
+    cluster.print("shop-worker-1", ["mark"]);
+    let (api, request) = (cluster.api(1), crate::rollbacks::PREVIOUS.to(1));
+    let rollback = api.rollback_project("shop", &request).await.unwrap();
+    rollback.finished().await.unwrap();
+    wait(120).await;
+    assert_eq!(api.list().await.unwrap().len(), 1);
+    assert_eq!(cluster.search("shop/worker", marks()).await, ["mark"]);
+    api.remove("shop/worker", false).await.unwrap();
+    assert_eq!(cluster.search("shop", marks()).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_first_up_keeps_its_log_as_a_failure() {
+    let cluster = &SimulatedCluster::with_images().await;
+    let (mut project, mut compose) = ([Spec::server("worker")], Compose::new(cluster, 1, true));
+    (compose.waits, project[0].flaw) = (true, Some(Flaw::Exits));
+    let test = async {
+        compose.up(&project, 1).await.unwrap_err();
+        wait(1_000).await;
+        let failed = cluster.search("shop", json!({"version": "failed"})).await;
+        assert_eq!(failed, ["crashing is starting", "crashing has crashed"]);
+    };
+    with_programs(cluster, test).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_search_before_the_kept_days_is_an_expected_gap() {
+    let cluster = SimulatedCluster::with_images().await;
+    cluster.deploy_single("shop/web", 1).await;
+    let since = |age| humantime::format_rfc3339(SystemTime::now() - age).to_string();
+    cluster.search("shop", json!({"since": since(WEEK)})).await;
+    let search = json!({"since": since(2 * WEEK), "node": "0.1"});
+    let found = cluster.try_search(1, "shop", search).await.unwrap();
+    found.assert_gap("only for 7 days", true);
 }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::Search;
 use super::selection::{Selected, Selection};
 use crate::docker::ContainerId;
-use crate::model::ContainerSummary;
+use crate::model::{Capability, ContainerSummary};
 use crate::services::logs::lines::{self, Kind, Line};
 use crate::services::logs::{missing_node, reading};
 use crate::transport::RETRY_INTERVAL;
@@ -50,16 +50,23 @@ impl Cursor {
 pub(super) struct Merge<'a> {
     search: &'a Search,
     events: &'a mpsc::Sender<LogEvent>,
+    /// The [last removal](Search::last_removal) before the search.
+    last_removal: u64,
     /// Each gap is sent once.
     gaps: Mutex<BTreeSet<LogGap>>,
 }
 
 impl<'a> Merge<'a> {
-    pub(super) fn new(search: &'a Search, events: &'a mpsc::Sender<LogEvent>) -> Self {
+    pub(super) fn new(
+        search: &'a Search,
+        events: &'a mpsc::Sender<LogEvent>,
+        last_removal: u64,
+    ) -> Self {
         let gaps = Mutex::default();
         Self {
             search,
             events,
+            last_removal,
             gaps,
         }
     }
@@ -236,6 +243,15 @@ impl<'a> Merge<'a> {
                 if !search.is_current && node.reachable_agent().is_none() {
                     gaps.push(missing_node(&node, "the logs"));
                 }
+            }
+            // Its name can belong to another customer by now, if the caller has been slow.
+            let has_old_nodes = !search
+                .services
+                .site
+                .nodes()
+                .all_have(Capability::OPERATIONS);
+            if search.last_removal(has_old_nodes) > self.last_removal {
+                return readers.collect().await;
             }
             // Only futures of `readers` may wait for the caller, because an earlier one that is not polled would block the others.
             gaps.retain(|gap| !self.gaps.lock().contains(gap));

@@ -67,9 +67,11 @@ fn check(scope: &Scope, options: &LogSearch) -> Result<()> {
             "a search with an end or a version cannot follow new lines",
             "omit follow",
         ))
-    } else if selects_version && scope.service().is_none() {
+    } else if (options.revision.is_some() || options.version == Some(PastVersion::Previous))
+        && scope.service().is_none()
+    {
         Err(invalid(
-            "only a service has versions",
+            "only a service has revisions",
             "use PROJECT/SERVICE, such as shop/web",
         ))
     } else {
@@ -79,11 +81,12 @@ fn check(scope: &Scope, options: &LogSearch) -> Result<()> {
 
 impl Search {
     async fn start(self) -> Result<BoxStream<'static, Result<LogEvent>>> {
+        let last_removal = self.last_removal(true);
         let selection = Selection::new(&self).await?;
         let (site, (events, mut receiver)) =
             (Arc::clone(&self.services.site), mpsc::channel(QUEUED_LINES));
         site.spawn(async move {
-            let merge = Merge::new(&self, &events);
+            let merge = Merge::new(&self, &events, last_removal);
             tokio::select! {
                 () = merge.run(selection) => {}
                 () = events.closed() => {}

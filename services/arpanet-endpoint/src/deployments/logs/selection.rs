@@ -6,12 +6,14 @@ use std::time::{Duration, SystemTime};
 use arpanet_core::deployment::{LogGap, PastVersion};
 use arpanet_core::{Error, ErrorKind, NodeAddr, Result};
 use futures_util::future::join_all;
+use itertools::Itertools;
 
 use super::Search;
 use crate::deployments::{history, missing, not_found};
 use crate::docker::ContainerId;
-use crate::model::Capability;
-use crate::services::logs::excerpts::{FAILED, ReadPastLogs};
+use crate::inventory::desired::copies::removal_mark;
+use crate::model::{Capability, DesiredState};
+use crate::services::logs::excerpts::{FAILED, PastLog, ReadPastLogs};
 use crate::services::logs::reading::ListLogs;
 use crate::services::logs::{Log, missing_node};
 use crate::transport::Node;
@@ -61,6 +63,20 @@ impl Search {
             })
     }
 
+    /// Returns when its logs were last deleted. With `of_any_service`, each removal counts, because a node of version 0.1.6 leaves no mark.
+    pub(super) fn last_removal(&self, of_any_service: bool) -> u64 {
+        let (project, service) = self.scope.0.split_once('/').unwrap_or((&self.scope.0, ""));
+        let marks = ["", service].map(|name| removal_mark(project, name).to_string());
+        let states = self.services.inventories.project(project);
+        let counts =
+            |name: &String| marks.contains(name) || (of_any_service && self.scope.has(name));
+        let removals = states.values().filter(|state| counts(state.name()));
+        removals
+            .map(DesiredState::removed_at)
+            .max()
+            .unwrap_or_default()
+    }
+
     fn select(&self, log: Log, holder: NodeAddr) -> Option<Selected> {
         let (options, until) = (&self.options, self.options.until);
         let is_meant = self.scope.has(&log.service)
@@ -104,33 +120,26 @@ impl Search {
                     let excerpts = engine
                         .ask(ReadPastLogs::with(service.to_string(), version))
                         .await?;
-                    Ok(Vec::from_iter(
-                        excerpts
-                            .into_iter()
-                            .map(|own| own.into_log(&desired, version, node.address)),
-                    ))
+                    let into_log = |own: PastLog| own.into_log(&desired, version, node.address);
+                    Ok((excerpts.into_iter().map(into_log).collect(), None))
                 }
-                _ => Ok(Vec::new()),
+                _ => Ok((Vec::new(), None)),
             }
         };
         let gap = |message, is_expected| Some(LogGap::new(node.address, message, is_expected));
-        let mut logs = match engine.within(LIST_TIMEOUT, list).await {
-            Ok(logs) => Vec::from_iter(
-                logs.into_iter()
-                    .filter_map(|log| self.select(log, node.address)),
-            ),
+        let (logs, limit) = match engine.within(LIST_TIMEOUT, list).await {
+            Ok(reply) => reply,
             Err(error) => {
-                return (
-                    Vec::new(),
-                    gap(
-                        format!("the logs on {name} are missing: {}", error.message),
-                        false,
-                    ),
-                );
+                let message = format!("the logs on {name} are missing: {}", error.message);
+                return (Vec::new(), gap(message, false));
             }
         };
+        let mut logs = Vec::from_iter(
+            logs.into_iter()
+                .filter_map(|log| self.select(log, node.address)),
+        );
         if !is_old {
-            return (logs, None);
+            return (logs, limit.and_then(|message| gap(message, true)));
         }
         logs.extend(self.existing_on(node));
         let message = format!(
@@ -223,7 +232,12 @@ impl Selection {
             logs.retain(|own| own.log.number == Some(number) && !own.log.is_command);
         }
         logs = match version.as_deref() {
-            Some(FAILED) => last_failure(logs),
+            Some(FAILED) => {
+                let by_service = logs
+                    .into_iter()
+                    .into_group_map_by(|own| own.log.service.clone());
+                by_service.into_values().flat_map(last_failure).collect()
+            }
             Some(id) => {
                 logs.retain(|own| {
                     own.log.revision == id && !own.log.has_failed && !own.log.is_command
@@ -236,7 +250,7 @@ impl Selection {
         let subject = match (options.version, options.revision, &options.replica) {
             (Some(PastVersion::Failed), ..) => Some((
                 "the failed version".to_owned(),
-                "only a version that has failed during its deploy has one; after a rollback by command, request the previous log instead",
+                "only a failed deploy or a crash leaves one, for a limited time and within the times of the search; after a rollback by command, request the previous version",
             )),
             (Some(version), ..) => Some((format!("the {version} version"), expiry)),
             (_, Some(number), _) => Some((format!("revision {number}"), expiry)),
@@ -272,7 +286,7 @@ fn without_repetitions(logs: Vec<Selected>) -> Vec<Selected> {
     logs
 }
 
-/// Returns the last failure of each replica with the revision that has failed last. The log of a crash ends with its excerpt.
+/// Returns the last failure of each replica of a service with the revision that has failed last. The log of a crash ends with its excerpt.
 fn last_failure(logs: Vec<Selected>) -> Vec<Selected> {
     let mut failed = Vec::from_iter(logs.iter().filter(|own| own.log.has_failed));
     failed.sort_by_key(|own| (own.log.placed_at, !own.log.is_excerpt, own.log.last));

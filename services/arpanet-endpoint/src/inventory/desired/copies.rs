@@ -68,6 +68,11 @@ impl Effects {
     }
 }
 
+/// Returns the name of the tombstone that deletes the logs of a service, or with an empty name those of a whole project. No service can have it.
+pub(crate) fn removal_mark(project: &str, service: &str) -> ServiceId {
+    ServiceId::in_project(project, &format!("{service}*"))
+}
+
 fn observe(state: &DesiredState, observation: Observation<'_>) -> DesiredState {
     state.next(Intent::Observe(observation), labels::now())
 }
@@ -97,7 +102,7 @@ impl Inventories {
         self.store_all(intent.as_slice(), deferred).await
     }
 
-    /// Returns the states that intents change. The end of a project's last service also ends its releases.
+    /// Returns the states that intents change. The end of a project's last service also ends its releases and its logs.
     fn states_after(
         &self,
         own: &StoredState,
@@ -115,7 +120,14 @@ impl Inventories {
             let project = merge_states(before.values().chain(&changed));
             if !project.values().any(DesiredState::keeps_project) {
                 let states = project.values();
-                changed.extend(states.filter_map(|state| apply(state, Intent::EndProject)));
+                let mut ended =
+                    Vec::from_iter(states.filter_map(|state| apply(state, Intent::EndProject)));
+                // Without a release, its first deploy has failed, and the logs show why.
+                if !before.headers().is_empty() {
+                    let mark = self.merge_desired(own, &removal_mark(removed.project(), ""));
+                    ended.extend(apply(&mark, Intent::Remove));
+                }
+                changed.extend(ended);
             }
         }
         changed

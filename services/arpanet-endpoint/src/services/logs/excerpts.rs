@@ -65,6 +65,7 @@ impl PastLog {
             number: None,
             placed_at: self.placed_at,
             is_applied: desired.is_applied(),
+            ends_with_service: desired.is_applied(),
             is_command: false,
             has_failed: version == FAILED,
             is_excerpt: true,
@@ -164,7 +165,7 @@ async fn save_crash(services: &Services, known: &ContainerSummary) -> Option<()>
         FAILED,
         engine.node,
     );
-    excerpt.is_applied = log.is_applied;
+    (excerpt.is_applied, excerpt.ends_with_service) = (log.is_applied, log.is_applied);
     save(services, excerpt).await.then_some(())
 }
 
@@ -222,7 +223,7 @@ pub(crate) async fn read(services: &Services, request: ReadPastLogs) -> Result<V
     let (wants_failed, mut search) = (request.revision == FAILED, LogSearch::default());
     search.version = wants_failed.then_some(PastVersion::Failed);
     let scope = request.service;
-    let mut logs = reading::list(services, reading::ListLogs { scope, search }).await?;
+    let (mut logs, _) = reading::list(services, reading::ListLogs { scope, search }).await?;
     logs.retain(|log| {
         !log.is_command
             && log.has_failed == wants_failed

@@ -17,7 +17,7 @@ use super::store::Loss;
 use super::{Log, LogStore};
 use crate::docker::{Container, Json, Status};
 use crate::error::{Error, Fault, Result};
-use crate::model::AnyContainer;
+use crate::model::{AnyContainer, Capability};
 use crate::services::Services;
 use crate::transport::LocalLock;
 
@@ -25,6 +25,11 @@ use crate::transport::LocalLock;
 const PATIENCE: Duration = Duration::from_millis(500);
 /// The time for which it waits until the engine begins to send the log.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for a logging driver with a server. Docker connects to that even to read its local copy.
+const REMOTE_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+const LOCAL_DRIVERS: [&str; 5] = ["", "json-file", "local", "journald", "k8s-file"];
+/// The status with which Docker refuses to read a logging driver.
+const UNREADABLE: Fault = Fault::Other(501);
 
 /// A copy that has begun.
 struct Copy {
@@ -84,10 +89,14 @@ async fn begin(services: &Services, reference: &str, earlier: Option<&Container>
     let container = site.local.inspect(reference).await.ok()?;
     let mut log = describe(services, earlier.unwrap_or(&container))?;
     // The output of an interactive command belongs to its caller: a shell echoes passwords, and a dump has a whole database.
-    let is_interactive =
-        log.is_applied && log.is_command && container.json["Config"]["OpenStdin"] == true;
+    let is_interactive = log.is_command && container.json["Config"]["OpenStdin"] == true;
     let states = services.inventories.project(log.project());
+    log.ends_with_service &= !site.nodes().all_have(Capability::OPERATIONS);
+    // Such a node would not even leave a tombstone for a service that has only commands.
+    let might_outlast =
+        log.ends_with_service && log.is_command && !states.contains_key(&log.service);
     if is_interactive
+        || might_outlast
         || container.status() == Status::Created
         || (log.is_applied && log.is_removed(&states))
     {
@@ -111,14 +120,22 @@ async fn begin(services: &Services, reference: &str, earlier: Option<&Container>
     }
     let mut options = LogOptions::all();
     options.follow = is_running;
+    let driver = container.json["HostConfig"]["LogConfig"]["Type"].text();
+    let is_remote = !LOCAL_DRIVERS.contains(&driver);
+    let limit = if is_remote {
+        REMOTE_OPEN_TIMEOUT
+    } else {
+        OPEN_TIMEOUT
+    };
     let blocks = match site
         .local
-        .within(OPEN_TIMEOUT, site.local.logs(&id, &options))
+        .within(limit, site.local.logs(&id, &options))
         .await
     {
         Ok(reader) => lines::from_engine(reader),
         // Another removal has come first.
         Err(error) if error.is_not_found() || error.is_conflict() => return None,
+        Err(error) if is_remote => stream::iter([Err(error.with_fault(UNREADABLE))]).boxed(),
         Err(error) => stream::iter([Err(error)]).boxed(),
     };
     let finished = finished.to_owned();
@@ -134,6 +151,7 @@ async fn begin(services: &Services, reference: &str, earlier: Option<&Container>
     };
     let (store, abandon) = (Arc::clone(store), copy.abandon.clone());
     let end = copy.has_ended.clone().drop_guard();
+    let open = Arc::clone(&store.copies).try_read_owned();
     site.spawn(async move {
         if abandon
             .run_until_cancelled(fill(&store, &id, blocks, &lock))
@@ -142,14 +160,14 @@ async fn begin(services: &Services, reference: &str, earlier: Option<&Container>
         {
             let _ = store.access(move |store| store.delete(&id)).await;
         }
-        drop((lock, end));
+        drop((lock, end, open));
     });
     Some(copy)
 }
 
 /// Whether an engine has refused to read a log because of its logging driver.
 pub(super) fn is_unreadable(error: &Error) -> bool {
-    error.fault == Fault::Other(501)
+    error.fault == UNREADABLE
 }
 
 /// Writes all lines of a log that has [begun](LogStore::begin), and ends it. Readers wait for the lock.

@@ -23,7 +23,7 @@ const TIME_BYTES: usize = "2027-01-04T12:00:00.000000000Z".len();
 const TEXT_OFFSET: usize = TIME_BYTES + " o ".len();
 const MAX_PATTERN_BYTES: usize = 1_000;
 /// Limits the memory of a compiled pattern.
-const MAX_AUTOMATON_BYTES: usize = 2 << 20;
+const MAX_AUTOMATON_BYTES: usize = 4 << 20;
 
 pub(crate) type Blocks = BoxStream<'static, Result<Bytes>>;
 
@@ -162,6 +162,11 @@ pub(crate) fn compile(pattern: &str) -> Result<Regex> {
         .build();
     // The earlier lines of the message repeat the pattern.
     compiled.map_err(|error| {
+        if matches!(error, regex::Error::CompiledTooBig(_)) {
+            return Error::invalid("the regular expression needs too much memory").with_hint(
+                r"repeat less, or begin it with (?-u), so that classes such as \w match only ASCII",
+            );
+        }
         let message = error.to_string();
         let cause = message.lines().last().unwrap_or_default();
         invalid(cause.trim_start_matches("error: "))

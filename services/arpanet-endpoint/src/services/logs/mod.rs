@@ -11,21 +11,30 @@ pub(crate) mod reading;
 mod source;
 pub(crate) mod store;
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use arpanet_core::deployment::LogGap;
+use tokio::time::timeout;
 
-pub(crate) use self::description::{Log, Scope, removal_mark};
+pub(crate) use self::description::{Log, Scope};
 pub(crate) use self::store::LogStore;
 use super::Services;
 use crate::model::DesiredStates;
 use crate::transport::Node;
+
+/// The time for which a stop of the agent waits for copies.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns the gap of a node that does not respond. `subject` is plural, as in "the logs".
 pub(crate) fn missing_node(node: &Node, subject: &str) -> LogGap {
     let (name, absence) = (&node.name, node.absence());
     let message = format!("{subject} on {name} are missing, because it {absence}");
     LogGap::new(node.address, message, false)
+}
+
+/// Waits until the logs of removed containers are copied, because their engine has already deleted them.
+pub(crate) async fn finish_copies(services: &Services) {
+    let _ = timeout(FINISH_TIMEOUT, services.logs.copies.write()).await;
 }
 
 /// Deletes the logs that have expired, those of removed projects, and those that exceed the limit of size.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use arpanet_core::deployment::{LogSearch, PastVersion};
 use bytes::{Bytes, BytesMut};
@@ -18,12 +19,14 @@ use crate::model::Capability;
 use crate::services::Services;
 use crate::transport::{Body, Engine, Streamed, peer_requests, response};
 
+/// A search for exactly the kept days gets no warning.
+const EXPIRY_MARGIN: Duration = Duration::from_mins(1);
 /// Follows the last line of a reply, because the body also ends when its agent stops.
 const END: &[u8] = b"\n";
 
 peer_requests! {
-    /// Returns the logs of a project or a service that can have a line in the time of a search.
-    POST "logs/list" since OPERATIONS: ListLogs(scope: String; search: LogSearch) -> Vec<Log>;
+    /// Returns the logs of a project or a service that can have a line in the time of a search, and the gap that the node's settings cause in that time.
+    POST "logs/list" since OPERATIONS: ListLogs(scope: String; search: LogSearch) -> (Vec<Log>, Option<String>);
     /// Sends the lines of a log that the times, `grep`, `tail` and `follow` of a search select, and then an empty line.
     POST "logs/read" since OPERATIONS: ReadLog(id: String, replica: String; search: LogSearch) -> Streamed;
 }
@@ -32,7 +35,7 @@ peer_requests! {
 pub(crate) async fn list(
     services: &Services,
     ListLogs { scope, search }: ListLogs,
-) -> Result<Vec<Log>> {
+) -> Result<(Vec<Log>, Option<String>)> {
     let (site, scope) = (&services.site, Scope(scope));
     excerpts::import_stored(services, false).await;
     if search.version == Some(PastVersion::Failed) {
@@ -70,10 +73,28 @@ pub(crate) async fn list(
         }
         by_id.insert(kept.id.clone(), kept);
     }
-    let logs = by_id.into_values();
-    Ok(logs
-        .filter(|log| log.overlaps(search.since, search.until))
-        .collect())
+    let logs = by_id
+        .into_values()
+        .filter(|log| log.overlaps(search.since, search.until));
+    let (node, time) = (&site.local.name, site.config.kept_logs_time);
+    let is_expired = |time_of_line: SystemTime| {
+        time_of_line
+            .elapsed()
+            .is_ok_and(|age| age > time + EXPIRY_MARGIN)
+    };
+    let gap = if time.is_zero() || site.config.kept_logs_bytes == 0 {
+        Some(format!("{node} keeps no logs of removed containers"))
+    } else {
+        let days = time.as_secs() / (24 * 60 * 60);
+        let message =
+            |_| format!("{node} keeps the log of a removed container only for {days} days");
+        search
+            .since
+            .or(search.until)
+            .filter(|own| is_expired(*own))
+            .map(message)
+    };
+    Ok((logs.collect(), gap))
 }
 
 /// Handles [`ReadLog`].

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Take};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use arpanet_core::deployment::LogSearch;
 use arpanet_core::runtime::LogOptions;
@@ -15,7 +16,7 @@ use zstd::stream::read::Decoder;
 use zstd::zstd_safe::DCtx;
 
 use super::LogStore;
-use super::lines::{self, Blocks, Filter, Kind};
+use super::lines::{self, Blocks, Filter, Kind, Line};
 use super::store::{KeptLog, Loss, Part};
 use crate::docker::ContainerId;
 use crate::error::{Error, Result};
@@ -24,6 +25,8 @@ use crate::transport::{Engine, LocalLock};
 
 /// An engine parses a whole log to find a time in it, but finds its last lines quickly. So a search first tries this number of them.
 const RECENT_LINES: usize = 2_000;
+/// Those lines are enough if this many of them are too early.
+const EARLIER_LINES: usize = 10;
 /// The end of a log that stays in memory for `tail`. A longer one is read twice.
 const TAIL_BYTES: usize = 1 << 20;
 
@@ -139,11 +142,9 @@ impl<'a> Source<'a> {
         let (filter, mut opened) = (self.filter.clone(), None);
         if recent.is_none()
             && let Some(since) = filter.since
-            && let Some(mut blocks) = request(Some(RECENT_LINES), None).await?
-            && let Some(block) = blocks.try_next().await?
-            && lines::time_range(&block).is_some_and(|(first, _)| first < since)
+            && let Some(blocks) = request(Some(RECENT_LINES), None).await?
         {
-            opened = Some(stream::iter([Ok(block)]).chain(blocks).boxed());
+            opened = skip_earlier(blocks, since).await?;
         }
         if opened.is_none() {
             opened = request(recent, filter.since).await?;
@@ -165,7 +166,8 @@ impl<'a> Source<'a> {
         let (filter, node, log) = (&self.filter, &services.site.local.name, &kept.log);
         let deleted = kept.deleted_until.filter(|until| filter.overlaps(log.first, *until)).map(|until| {
             let (service, until) = (&log.service, humantime::format_rfc3339_seconds(until));
-            lines::gap(Kind::Limit, &format!("{node} has deleted logs of {service} up to {until}, to stay within its space for logs"))
+ let logs = if log.is_command { "logs of commands" } else { "logs" };
+            lines::gap(Kind::Limit, &format!("{node} has deleted {logs} of {service} up to {until}, to stay within its limits"))
         });
         let lost_since = kept.parts.last().map_or(log.first, |part| part.last);
         let is_in_time = filter.overlaps(lost_since, log.last.unwrap_or(kept.kept_at));
@@ -198,6 +200,22 @@ impl<'a> Source<'a> {
             .chain(stream::iter(lost.map(Ok)))
             .boxed()
     }
+}
+
+/// Returns the rest of the lines if they begin before a time. One line does not prove that, because a long line has the time of its start.
+async fn skip_earlier(mut blocks: Blocks, time: SystemTime) -> Result<Option<Blocks>> {
+    let mut remaining = EARLIER_LINES;
+    while let Some(mut block) = blocks.try_next().await? {
+        while let Some(line) = Line::take(&mut block) {
+            remaining -= 1;
+            if line.time >= time {
+                return Ok(None);
+            } else if remaining == 0 {
+                return Ok(Some(stream::iter([Ok(block)]).chain(blocks).boxed()));
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// Skips the first lines.

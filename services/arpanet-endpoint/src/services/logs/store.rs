@@ -13,20 +13,23 @@ use std::time::SystemTime;
 
 use arpanet_core::blocking::run_blocking;
 use arpanet_util::file::{create_dir_durably, replace_file_durably};
+use itertools::Itertools;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
+use tokio::sync::{RwLock, Semaphore};
 
 use super::{Log, lines};
 use crate::docker::labels;
 use crate::error::{Error, Result};
-use crate::transport::EndpointConfig;
+use crate::transport::Site;
 
 const DIRECTORY: &str = "logs";
 /// A part ends with the block that reaches this size.
 const PART_BYTES: u64 = 1 << 20;
 /// A file takes a multiple of this.
 const FILE_BYTES: u64 = 4 << 10;
+/// The number of logs of a service's commands. Each takes memory, and a request in a search.
+const MAX_COMMANDS: usize = 1_000;
 /// The number of threads that search parts at a time.
 const SEARCHING_THREADS: usize = 2;
 
@@ -90,9 +93,11 @@ type KeptLogs = BTreeMap<String, KeptLog>;
 pub(crate) struct LogStore {
     directory: PathBuf,
     max_bytes: u64,
-    /// `None` until its first use, so that reading it does not delay the start of the agent.
+    /// `None` until the directory is read.
     logs: Mutex<Option<KeptLogs>>,
     pub(super) searches: Semaphore,
+    /// Each copy from an engine holds this for reading.
+    pub(super) copies: Arc<RwLock<()>>,
 }
 
 /// Returns the bytes that files in a directory may take, if they take `used` now: at most a quarter of the space that is free without them.
@@ -128,14 +133,34 @@ fn next_to_shorten(logs: &KeptLogs) -> Option<String> {
     Some(all.into_iter().min_by_key(age)?.log.id.clone())
 }
 
+/// Returns the ids of the oldest logs of commands, as far as their service has too many.
+fn excess_commands(logs: &KeptLogs) -> Vec<String> {
+    let is_counted =
+        |kept: &&KeptLog| kept.log.is_command && kept.log.last.is_some() && !kept.is_deleted();
+    let by_service = logs
+        .values()
+        .filter(is_counted)
+        .into_group_map_by(|&kept| &kept.log.service);
+    let excess = by_service.into_values().flat_map(|mut own| {
+        own.sort_by_key(|kept| kept.kept_at);
+        own.into_iter().rev().skip(MAX_COMMANDS)
+    });
+    excess.map(|kept| kept.log.id.clone()).collect()
+}
+
 impl LogStore {
-    pub(crate) fn new(config: &EndpointConfig) -> Arc<Self> {
-        Arc::new(Self {
-            directory: config.state_dir.join(DIRECTORY),
-            max_bytes: config.kept_logs_bytes,
+    /// Reads the store in the background, so that neither the start of the agent nor a removal waits for that.
+    pub(crate) fn start(site: &Site) -> Arc<Self> {
+        let store = Arc::new(Self {
+            directory: site.config.state_dir.join(DIRECTORY),
+            max_bytes: site.config.kept_logs_bytes,
             logs: Mutex::default(),
             searches: Semaphore::new(SEARCHING_THREADS),
-        })
+            copies: Arc::default(),
+        });
+        let shared = Arc::clone(&store);
+        site.spawn(async move { shared.access(|_| ()).await });
+        store
     }
 
     /// Runs calls of the other methods on a blocking thread.
@@ -338,6 +363,11 @@ impl LogStore {
         for id in Vec::from_iter(obsolete.map(|kept| kept.log.id.clone())) {
             self.delete_from(&mut logs, &id);
         }
+        for id in excess_commands(&logs) {
+            while logs.get(&id).is_some_and(|kept| !kept.is_deleted()) {
+                self.shorten(&mut logs, &id);
+            }
+        }
         let used = |logs: &KeptLogs| logs.values().map(KeptLog::bytes).sum();
         let limit = budget(&self.directory, self.max_bytes, used(&logs));
         while used(&logs) > limit
@@ -363,7 +393,8 @@ impl LogStore {
         let is_same_gap = |other: &&KeptLog| {
             other.is_deleted()
                 && other.log.service == kept.log.service
-                && other.log.is_excerpt == kept.log.is_excerpt
+                && (other.log.is_excerpt, other.log.is_command)
+                    == (kept.log.is_excerpt, kept.log.is_command)
         };
         if kept.is_deleted()
             && let Some(other) = logs.values().find(is_same_gap).cloned()

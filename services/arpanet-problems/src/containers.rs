@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_client::DRAINED_REASON;
+use arpanet_core::conventions::PROXY_SERVICE;
 use arpanet_core::health::ContainerHealth;
 use arpanet_core::runtime::{ContainerState, EngineHealth};
 
@@ -104,7 +105,15 @@ pub(super) fn of_containers(state: &ClusterState, known: &[Problem]) -> Vec<Prob
 pub(super) fn of_failover(state: &ClusterState) -> Vec<Problem> {
     let mut by_reason = BTreeMap::<_, Vec<_>>::new();
     let obstacles = state.applications.failover_obstacles.iter();
+    // The cluster requests the failover of its proxy itself, also where it is too small for that.
+    let mut services = state.applications.services.iter();
+    let proxy = services.find(|service| service.name == PROXY_SERVICE);
+    let proxy = proxy.filter(|_| state.status.all_nodes().count() < 3);
     for obstacle in obstacles.filter(|it| !it.has_backups) {
+        let mut replicas = proxy.iter().flat_map(|service| &service.containers);
+        if replicas.any(|replica| replica.name == obstacle.container) {
+            continue;
+        }
         let project = projects::of_container(state, obstacle.node, &obstacle.container);
         by_reason
             .entry((&obstacle.reason, obstacle.hint.as_deref(), project))

@@ -111,7 +111,7 @@ impl SimulatedAgent {
             "/v1/projects/shop/requests",
             &[json!({"request": request}), gap],
         );
-        let minute = |number: u64| json!({"start": 60 * number, "requests": number, "server_errors": if number == 30 { 2 } else { 0 }, "p95_ms": number});
+        let minute = |number: u64| json!({"start": 60 * number, "seconds": 60, "requests": number, "server_errors": if number == 30 { 2 } else { 0 }, "p95_ms": number});
         let service =
             json!({"service": "shop/web", "minutes": Vec::from_iter((0..60).map(minute))});
         self.respond_to(
@@ -203,7 +203,12 @@ pub(crate) fn container_events(number: usize, is_passing: bool) -> [Value; 3] {
 }
 
 async fn respond(State(shared): State<Arc<Shared>>, request: Request) -> Response {
-    let path = request.uri().path().to_owned();
+    // The client encodes each byte of the name of a project or a service.
+    let decode = |segment: &str| match segment.strip_prefix('%') {
+        Some(digits) => String::from_utf8(hex::decode(digits.replace('%', "")).unwrap()).unwrap(),
+        None => segment.to_owned(),
+    };
+    let path = Vec::from_iter(request.uri().path().split('/').map(decode)).join("/");
     shared
         .requests
         .lock()

@@ -115,6 +115,11 @@ bench-moves *ARGS:
     ARPANET_DOCKER=$(.ci/docker) ARPANET_BASELINE=${ARPANET_BASELINE:-$(ARPANET_PROFILE=release .ci/previous-release)} \
         target/release/arpanet-bench --moves {{ARGS}}
 
+# Compares a search in 1 GB of kept logs with zstdgrep. With `--print`, it does not change docs/performance.md. Needs root and zstd.
+bench-logs *ARGS:
+    cargo build --release --bin arpanet2 --bin arpanet-bench
+    ARPANET_DOCKER=$(.ci/docker) target/release/arpanet-bench --logs {{ARGS}}
+
 # The part of `bench` that compares ingress with HAProxy. With `--print`, it does not change docs/performance.md. Needs HAProxy.
 bench-ingress *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench

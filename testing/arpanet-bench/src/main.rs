@@ -1,7 +1,7 @@
 //! `arpanet-bench` measures arpanet2 and similar systems on the same hosts, which are network namespaces of this machine.
 //!
 //! [`Metric`] lists the measurements, and [`SystemKind`] the systems. [`Benchmark`] runs them. The result is a [`BenchmarkReport`], from which
-//! `table` and `chart` generate the documentation. `endpoint`, `ingress`, `relay`, `https`, `backups`, `moves` and the subcommands have their own tables.
+//! `table` and `chart` generate the documentation. `endpoint`, `ingress`, `relay`, `https`, `backups`, `moves`, `logs` and the subcommands have their own tables.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -91,6 +91,9 @@ struct Args {
     /// Compare the stop of a moved container with that in the previous release instead, which has its own table in performance.md. Needs ARPANET_DOCKER and ARPANET_BASELINE
     #[arg(long, conflicts_with_all = ["redraw", "metrics", "systems", "endpoint", "ingress", "relay", "https", "backups"])]
     moves: bool,
+    /// Compare a search in kept logs with zstdgrep instead, which has its own table in performance.md. Needs ARPANET_DOCKER
+    #[arg(long, conflicts_with_all = ["redraw", "metrics", "systems", "endpoint", "ingress", "relay", "https", "backups", "moves"])]
+    logs: bool,
     /// Size of each moved volume
     #[arg(long, value_name = "MB", default_value_t = 2_000, requires = "moves", value_parser = clap::value_parser!(u32).range(20..))]
     megabytes: u32,
@@ -142,6 +145,7 @@ async fn compare_systems(args: Args) -> Result<()> {
         (args.https, "https"),
         (args.backups, "backups"),
         (args.moves, "moves"),
+        (args.logs, "logs"),
     ];
     if let Some((_, section)) = sections.into_iter().find(|(is_selected, _)| *is_selected) {
         let table = with_labs(async |labs| match section {
@@ -149,6 +153,7 @@ async fn compare_systems(args: Args) -> Result<()> {
             "relay" => measure_table(labs, args.rounds, relay::measure).await,
             "https" => measure_feature(labs, endpoint::Feature::HTTPS, args.rounds).await,
             "backups" => measure_feature(labs, endpoint::Feature::BACKUPS, args.rounds).await,
+            "logs" => measure_feature(labs, endpoint::Feature::LOGS, args.rounds).await,
             "moves" => measure_moves(labs, args.megabytes, args.rounds).await,
             _ => measure_endpoint(labs, &args).await,
         });

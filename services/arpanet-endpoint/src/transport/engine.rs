@@ -28,13 +28,18 @@ use crate::model::Capability;
 /// The prefix of the routes that an endpoint serves to other endpoints.
 pub(crate) const PEER_PREFIX: &str = "/arpanet2/";
 /// The routes of an endpoint that do not need its engine.
-const AGENT_ROUTES: [&str; 9] = [
+const AGENT_ROUTES: [&str; 14] = [
     "lock",
     "calls/open",
     "services/state",
     "services/template",
     "services/keep",
     "services/logs",
+    "logs/list",
+    "logs/read",
+    "requests/list",
+    "requests/read",
+    "requests/counts",
     "last-seen",
     "images/identify",
     "replacement/handover",

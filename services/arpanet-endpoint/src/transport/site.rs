@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use arpanet_core::Cluster;
 use arpanet_core::network::Network;
@@ -51,6 +52,10 @@ pub struct EndpointConfig {
     pub proxy: Option<Arc<dyn UrlProxy>>,
     /// The list of backups. While any node lacks one, all nodes refuse containers with the label `arpanet.backup`.
     pub backups: Option<Arc<dyn BackupCatalog>>,
+    /// The time for which the log of a container is kept after its removal. The default is 7 days, and zero keeps none.
+    pub kept_logs_time: Duration,
+    /// The limit of those logs together, compressed. The default is 1 GiB.
+    pub kept_logs_bytes: u64,
 }
 
 impl EndpointConfig {
@@ -79,6 +84,8 @@ impl EndpointConfig {
             binding_ip: None,
             proxy: None,
             backups: None,
+            kept_logs_time: Duration::from_hours(7 * 24),
+            kept_logs_bytes: 1 << 30,
         }
     }
 }

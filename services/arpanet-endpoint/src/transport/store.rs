@@ -41,7 +41,7 @@ pub(crate) enum Stored {
     Spare,
     /// The [template](crate::services::revisions::Template) of a revision, by its digest.
     Template,
-    /// The end of the [log](crate::services::revisions::logs) of a removed container.
+    /// An [excerpt](crate::services::logs::excerpts) of a log, as version 0.1.6 has stored it.
     Log,
 }
 

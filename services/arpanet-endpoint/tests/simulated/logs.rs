@@ -703,3 +703,28 @@ async fn a_search_before_the_kept_days_is_an_expected_gap() {
     let found = cluster.try_search(1, "shop", search).await.unwrap();
     found.assert_gap("only for 7 days", true);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_a_crash_has_interrupted_keeps_its_lines_and_is_a_gap() {
+    let cluster = SimulatedCluster::with_images().await;
+    cluster.deploy_single("shop/web", 1).await;
+    cluster.print("shop-web-1", ["mark"]);
+    cluster.deploy_single("shop/web", 2).await;
+    cluster.stop_endpoint(0).await;
+    // A copy under way has no end yet, and can have written more than its description lists.
+    for path in cluster.log_files(0) {
+        let mut bytes = std::fs::read(&path).unwrap();
+        if let Ok(mut kept) = serde_json::from_slice::<Value>(&bytes) {
+            kept["log"]["last"] = Value::Null;
+            bytes = kept.to_string().into();
+        } else {
+            bytes.extend(b"half a frame");
+        }
+        std::fs::write(path, bytes).unwrap();
+    }
+    cluster.start_endpoint(0).await;
+    cluster.settle().await;
+    let found = cluster.try_search(1, "shop", marks()).await.unwrap();
+    assert_eq!(found.texts(), ["mark"]);
+    found.assert_gap("has stopped during its copy", false);
+}

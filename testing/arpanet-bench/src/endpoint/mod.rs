@@ -10,6 +10,7 @@ mod http;
 mod https;
 mod images;
 mod load;
+mod logs;
 pub(crate) mod moves;
 mod service;
 
@@ -112,13 +113,15 @@ impl EndpointBenchmark {
     }
 }
 
-/// A label that has its own table, and the program that it runs.
+/// A label or a command that has its own table, and the program with which it is compared.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Feature {
     label: &'static str,
     pub(crate) program: &'static str,
     /// The variable with the program's path.
     pub(crate) variable: &'static str,
+    /// The argument with which the program prints its version.
+    version: &'static str,
     measure: fn(&LabHosts, &Path, u16) -> Outcome<Vec<Row>>,
 }
 
@@ -127,13 +130,22 @@ impl Feature {
         label: "`arpanet.url`",
         program: "caddy",
         variable: "ARPANET_CADDY",
+        version: "version",
         measure: https::measure,
     };
     pub(crate) const BACKUPS: Self = Self {
         label: "`arpanet.backup`",
         program: "restic",
         variable: "ARPANET_RESTIC",
+        version: "version",
         measure: backups::measure,
+    };
+    pub(crate) const LOGS: Self = Self {
+        label: "`arpanet2 logs`",
+        program: "zstd",
+        variable: "ARPANET_ZSTD",
+        version: "-qV",
+        measure: logs::measure,
     };
 
     /// Measures on hosts with Docker, and returns the table.
@@ -146,7 +158,7 @@ impl Feature {
     ) -> Outcome<String> {
         let (machine, cluster) = (Machine::detect(), create_cluster(hosts, packages)?);
         let rows = (self.measure)(hosts, program, rounds)?;
-        let output = hosts.run(1, &[&program.to_string_lossy(), "version"])?;
+        let output = hosts.run(1, &[&program.to_string_lossy(), self.version])?;
         let version = output.trim_start_matches(|letter: char| !letter.is_ascii_digit());
         Ok(format!(
             "{}\nVersions: arpanet2 {}, {} {}.\n",

@@ -166,6 +166,9 @@ impl EngineCluster {
             let path = format!("/run/arpanet2/{number}/{access}/docker.sock");
             config.restricted_sockets.insert(*access, path.into());
         }
+        if let Some(limits) = host.kept_logs {
+            (config.kept_logs_time, config.kept_logs_bytes) = limits;
+        }
         let (engine, root) = (host.engine.clone(), host.path("/"));
         config.host = Some(Arc::new(FakeHost { engine, root }));
         config.proxy = Some(Arc::new(FakeProxy {

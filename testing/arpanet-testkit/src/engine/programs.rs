@@ -49,6 +49,11 @@ impl Container {
         self.log.push(LogLine { time, stream, text });
     }
 
+    /// Adds a line to its standard output. A request that already follows its log does not get that.
+    pub fn print(&mut self, text: &str) {
+        self.write(STDOUT, text);
+    }
+
     /// Runs the program of a container that has just started. Returns its exit code, unless it keeps running.
     pub(super) fn run(&mut self) -> Option<i64> {
         let image = text(&self.body["Image"]).to_owned();

@@ -150,6 +150,15 @@ fn answer(
                 .header("x-docker-container-path-stat", BASE64_STANDARD.encode(stat));
             return response.body(Full::default().boxed_unsync()).unwrap();
         }
+        (_, ["containers", id, "logs"])
+            if (state.find(id))
+                .is_some_and(|own| own.body["HostConfig"]["LogConfig"]["Type"] == "none") =>
+        {
+            Err((
+                501,
+                "configured logging driver does not support reading".to_owned(),
+            ))
+        }
         (_, ["containers", id, action @ ("logs" | "wait")])
             if let Some(container) = state.find(id) =>
         {

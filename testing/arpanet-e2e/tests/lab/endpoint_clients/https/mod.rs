@@ -3,7 +3,9 @@
 mod applications;
 mod certificates;
 mod changes;
+mod kept_logs;
 mod readiness;
+mod request_log;
 mod requests;
 mod routing;
 mod wildcards;

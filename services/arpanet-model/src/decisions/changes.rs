@@ -31,8 +31,24 @@ impl Content<'_> {
         }
         changes.files = differing(&earlier.files, &self.files);
         changes.variables = differing(&earlier.variables(), &self.variables());
-        changes.settings = differing(&earlier.fields(), &self.fields());
+        let inherited =
+            BTreeSet::from_iter(self.inherited_volumes().chain(earlier.inherited_volumes()));
+        changes.settings = differing(&earlier.fields(&inherited), &self.fields(&inherited));
         changes
+    }
+
+    /// Returns the targets of the anonymous volumes that Compose has passed on from the container before, also those of the image.
+    ///
+    /// A template has an empty source for them, while Compose sends no source for a new volume.
+    fn inherited_volumes(&self) -> impl Iterator<Item = &str> {
+        let mounts = self.settings.json.field("HostConfig").field("Mounts");
+        let is_inherited = |mount: &&Value| {
+            mount.field("Type") == "volume"
+                && mount.field("Source") == ""
+                && !self.settings.labels().is_applied()
+        };
+        let inherited = mounts.items().iter().filter(is_inherited);
+        inherited.map(|mount| mount.field("Target").text())
     }
 
     fn variables(&self) -> BTreeMap<String, String> {
@@ -86,9 +102,15 @@ impl Content<'_> {
         }
     }
 
-    /// Returns the other settings that have a value, by their names in Docker's API.
-    fn fields(&self) -> BTreeMap<String, String> {
-        let settings = &self.settings;
+    /// Returns the other settings that have a value, by their names in Docker's API. Skips the anonymous volumes with an `inherited` target.
+    fn fields(&self, inherited: &BTreeSet<&str>) -> BTreeMap<String, String> {
+        let mut settings = self.settings.clone();
+        if let Value::Array(mounts) = settings.json.field_mut("HostConfig").field_mut("Mounts") {
+            mounts.retain(|mount| {
+                mount.field("Source").has_value()
+                    || !inherited.contains(mount.field("Target").text())
+            });
+        }
         let derived = json!({"Labels": self.user_labels(), "NetworkingConfig": self.networks()});
         let general = settings
             .json
@@ -178,6 +200,27 @@ mod tests {
             changes.settings,
             ["Labels", "MemorySwap", "NetworkingConfig"]
         );
+    }
+
+    #[test]
+    fn names_a_new_volume_but_none_that_compose_has_passed_on() {
+        let content = |mounts: Value| Content {
+            image_id: "sha256:1",
+            settings: Settings {
+                json: json!({"HostConfig": {"Mounts": mounts}}),
+            },
+            files: BTreeMap::new(),
+        };
+        let none = content(Value::Null);
+        let new = content(json!([{"Type": "volume", "Target": "/data"}]));
+        let passed_on = content(json!([{"Type": "volume", "Source": "", "Target": "/data"}]));
+        let named = content(json!([{"Type": "volume", "Source": "db", "Target": "/data"}]));
+        for (earlier, later) in [(&none, &passed_on), (&passed_on, &none), (&new, &passed_on)] {
+            assert_eq!(later.changes_since(earlier), Changes::default());
+        }
+        for (earlier, later) in [(&none, &new), (&passed_on, &named)] {
+            assert_eq!(later.changes_since(earlier).settings, ["Mounts"]);
+        }
     }
 
     #[test]

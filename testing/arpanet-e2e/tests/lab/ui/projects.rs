@@ -15,7 +15,8 @@ services:
     environment: [VERSION]
     stop_signal: SIGKILL
     mem_limit: 64m
-    labels: {arpanet.url: "http://shop.lan", arpanet.port: 80, arpanet.service: front}
+    volumes: [/cache]
+    labels: {arpanet.url: "http://shop.lan", arpanet.port: 80, arpanet.service: front, arpanet.disposable: true}
 "#;
 
 fn leads_from_the_overview_to_the_log_of_a_rolled_back_deploy(compose: Compose) {

@@ -39,24 +39,18 @@ pub(super) fn existing(services: &Services, selection: &Selection) -> BTreeMap<S
 
 /// A name without a slash is that of a project, or else of a container with a URL outside of projects.
 fn select(services: &Services, name: &str) -> Result<Selection> {
-    let mut names = match name.contains('/') {
-        true => vec![name.to_owned(), name.to_lowercase()],
-        false => vec![format!("{}/", name.to_lowercase()), name.to_owned()],
+    let names = if name.contains('/') {
+        ServiceSpec::split_name(name)?;
+        [name.to_owned(), name.to_lowercase()]
+    } else {
+        [ServiceSpec::project_name(name)? + "/", name.to_owned()]
     };
-    names.dedup();
     let mut candidates = names.into_iter().map(|name| Selection(vec![name]));
     let found = candidates.find(|selection| !existing(services, selection).is_empty());
-    match found {
-        Some(selection) => Ok(selection),
-        None => {
-            match name.contains('/') {
-                true => drop(ServiceSpec::split_name(name)?),
-                false => drop(ServiceSpec::project_name(name)?),
-            }
-            let message = format!("no project or service has the name {name}");
-            Err(not_found(message, "GET /v1/deployments lists the services"))
-        }
-    }
+    found.ok_or_else(|| {
+        let message = format!("no project or service has the name {name}");
+        not_found(message, "GET /v1/deployments lists the services")
+    })
 }
 
 pub(super) fn search(
@@ -207,7 +201,6 @@ impl Merge {
                 continue;
             };
             self.missing_nodes.remove(&node.address);
-            self.note_listing(node);
             for (service, extent) in extents {
                 let (id, losses) = ((node.address, service), extent.losses.into_iter());
                 self.losses
@@ -216,10 +209,11 @@ impl Merge {
                 let source = source.or_insert_with(|| Source::new(&self.search));
                 source.unread.to = extent.end;
             }
+            self.note_listing(node);
         }
     }
 
-    /// A node stores the last requests of a replica after its end, so one that has had a replica during this search stays in it.
+    /// A node stores the last requests of a replica after its end, so each node with requests stays in the search.
     fn note_listing(&mut self, node: &Node) {
         let has_source = self.sources.keys().any(|(own, _)| *own == node.address);
         match has_proxy(node) || has_source {

@@ -155,7 +155,7 @@ async fn a_search_merges_and_filters_the_requests_of_all_nodes() {
     assert!(proxy.last_minute.is_none() && shop.last_minute.is_some());
 
     cluster.cut(2).await;
-    let expected = "[the requests on node3 are missing, because it is down] /b! /d";
+    let expected = "[the requests on node-0-3 are missing, because it is down] /b! /d";
     assert_eq!(all(&cluster, SHOP).await, expected);
     assert_eq!(counts(&cluster, "shop").await, (2, 1, 1));
 }
@@ -183,7 +183,7 @@ async fn a_restart_loses_and_repeats_no_request() {
     let found = all(&cluster, SHOP).await;
     let (before, rest) = found.split_once(" [").unwrap();
     let (gap, after) = rest.split_once("] ").unwrap();
-    assert!(gap.contains("on node2 is damaged"), "{gap}");
+    assert!(gap.contains("on node-0-2 is damaged"), "{gap}");
     assert_eq!(format!("{before} {after}"), paths.join(" "));
     assert_eq!(counts(&cluster, "shop").await, (1500, 0, 0));
     let totals = cluster.endpoint(1).request_totals().await.unwrap();
@@ -254,7 +254,7 @@ async fn a_noisy_project_loses_only_its_own_requests() {
     restart(&cluster, 1).await;
     assert_eq!(all(&cluster, SHOP).await, "/quiet");
     let found = all(&cluster, ACME).await;
-    assert!(found.starts_with("[node2 lacks requests of acme/web up to "));
+    assert!(found.starts_with("[node-0-2 lacks requests of acme/web up to "));
     serve(&cluster, 1, ACME, "/last").await;
     assert_eq!(
         search(&cluster, ACME, json!({"tail": 1})).await.unwrap(),

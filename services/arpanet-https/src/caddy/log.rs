@@ -35,10 +35,8 @@ pub(super) fn config() -> Value {
         let deletion = |name: &str| (name.to_owned(), json!({"filter": "delete"}));
         Value::from(Map::from_iter(names.split(' ').map(deletion)))
     };
-    // Warnings about a request keep its host name. `env` has the variables of FastCGI.
-    let mut general = without(
-        "request>uri request>headers request>remote_ip request>client_ip headers env upstream",
-    );
+    // Caddy encodes these for each request, also without a warning. `env` has the variables of FastCGI.
+    let mut general = without("request headers env upstream");
     general["error"] = replace(ADDRESS, "service");
     let mut access = without(
         "request>headers request>tls request>remote_ip request>remote_port request>proto resp_headers user_id bytes_read size",

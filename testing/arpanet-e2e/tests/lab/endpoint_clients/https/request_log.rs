@@ -10,6 +10,8 @@ use crate::test_lab::{TestLab, assert_contains};
 use crate::waiting::{TIMEOUT, wait_for, wait_for_eq, wait_for_text, wait_for_within};
 
 const DASHBOARD: &str = include_str!("../../../../../../examples/grafana/services.json");
+/// Without its agent, a proxy reaches no other host. So it answers the counted requests itself.
+const DIRECTIVES: &str = "log_skip /reset/*\nrespond /count/* 200";
 const PROBLEM: &str = "most responses of http://broken.example.com are server errors";
 
 /// Starts the project `shop`, and the project `broken` that responds with 500.
@@ -20,9 +22,8 @@ fn start() -> Site {
     site.run("node1", "DOCKER_BUILDKIT=0 docker build -q -t shop-web web");
     for (name, status) in [("shop", "200"), ("broken", "500")] {
         let command = format!("[caddy, respond, --listen, ':8000', --status, '{status}', {name}]");
-        let labels = format!(
-            "{{arpanet.url: 'http://{name}.example.com', arpanet.caddy: log_skip /reset/*}}"
-        );
+        let labels =
+            format!("{{arpanet.url: 'http://{name}.example.com', arpanet.caddy: {DIRECTIVES:?}}}");
         let settings = format!("command: {command}, labels: {labels}");
         site.run("node1", &site.other_project(name, &settings));
     }

@@ -69,12 +69,18 @@ fn backups() -> BackupsStatus {
     status
 }
 
+fn log_line() -> Value {
+    json!({"replica": "shop-db-1", "node": "0.1", "stream": "stderr", "text": "failed", "revision": 3})
+}
+
 fn respond(path: &str) -> Result<Json<Value>, StatusCode> {
     Ok(Json(match path {
         "/v1/applications" => json!(applications()),
         "/v1/nodes" => json!([]),
         "/v1/backups" => json!(backups()),
         "/v1/cluster/containers" => json!({"containers": [], "unreachable": []}),
+        // The logs of `shop/db`.
+        _ if path.ends_with("/logs/%64%62") => json!({"line": log_line()}),
         // The client encodes each letter of the name `ops`.
         "/v1/alerts/%6f%70%73/test" => {
             json!({"is_accepted": true, "response": "200 OK {\"id\":1}"})
@@ -165,6 +171,16 @@ async fn alerts_test_prints_the_response_only_with_json() {
 }
 
 #[tokio::test]
+async fn logs_prints_a_line_as_text_or_as_json() {
+    let run = arpanet2("logs shop/db --tail all").await;
+    assert_eq!(run.err, "0.1/shop-db-1 v3 | failed\n", "{run:?}");
+    assert!(!run.has_requested("tail"), "{run:?}");
+    let run = arpanet2("--json logs shop/db").await;
+    let line: Value = serde_json::from_str(&run.out).unwrap();
+    assert_eq!(line, log_line());
+}
+
+#[tokio::test]
 async fn commands_send_requests_for_the_replicas_of_a_service() {
     for (line, request) in [
         ("exec shop/web ls", "/0.2/containers/shop-web-2/exec"),
@@ -172,9 +188,9 @@ async fn commands_send_requests_for_the_replicas_of_a_service() {
             "exec --node 0.3 shop/web ls",
             "/0.3/containers/shop-web-3/exec",
         ),
-        ("logs shop/web", "/0.1/containers/shop-web-1"),
-        ("logs shop/web", "/0.3/containers/shop-web-3"),
-        ("logs shop/web --previous", "previous"),
+        ("logs shop/web --previous", "?follow=false&version=previous"),
+        ("logs shop-web-3 --grep x", "replica=shop-web-3"),
+        ("logs shop-web-job-mail -t", "replica=shop-web-job-mail"),
         ("move shop/db other", r#"["shop-db-1","other"]"#),
         (
             "why shop/web shop/db:5432",
@@ -202,7 +218,8 @@ async fn commands_explain_why_they_cannot_select_a_replica() {
             2,
             "shop-web-1 on 0.1 (crashed), shop-web-2 on 0.2 (running)",
         ),
-        ("logs web --previous", 2, "need a service"),
+        ("logs web --previous", 2, "needs a service"),
+        ("logs shop/web --since 2999-01-01", 2, "in the future"),
     ] {
         let run = arpanet2(line).await;
         assert_eq!(run.code, Some(code), "{line}: {run:?}");

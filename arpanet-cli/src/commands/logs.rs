@@ -20,10 +20,13 @@ use crate::output::{print_message, write_bytes};
 use crate::service_lookup::{self, ContainerOrService};
 use crate::{container_lookup, node_lookup};
 
+/// The clock of another host can be ahead by this time.
+const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_mins(5);
+
 #[derive(Debug, Args)]
 pub(crate) struct LogsArgs {
     /// Print only the last lines of each replica, or the last requests of all
-    #[arg(long, value_name = "LINES")]
+    #[arg(long, value_name = "LINES", value_parser = parse_tail)]
     tail: Option<usize>,
     /// Continue with new output
     #[arg(short, long)]
@@ -64,10 +67,14 @@ pub(crate) struct LogsArgs {
 }
 
 impl LogsArgs {
+    fn tail(&self) -> Option<usize> {
+        self.tail.filter(|lines| *lines < usize::MAX)
+    }
+
     fn search(&self, node: Option<NodeAddr>) -> LogSearch {
         let mut search = LogSearch::default();
         (search.since, search.until, search.node) = (self.since, self.until, node);
-        (search.grep, search.tail, search.follow) = (self.grep.clone(), self.tail, self.follow);
+        (search.grep, search.tail, search.follow) = (self.grep.clone(), self.tail(), self.follow);
         search.version = (self.previous.then_some(PastVersion::Previous))
             .or(self.failed.then_some(PastVersion::Failed));
         search
@@ -76,10 +83,21 @@ impl LogsArgs {
     /// Returns `None` if an option needs a search, which only the containers of projects have.
     fn query(&self) -> Option<LogQuery> {
         let mut query = LogQuery::default();
-        (query.tail, query.follow, query.since_time) = (self.tail, self.follow, self.since);
+        (query.tail, query.follow, query.since_time) = (self.tail(), self.follow, self.since);
         let needs_search = self.until.is_some() || self.grep.is_some() || self.timestamps;
         (!needs_search && !self.previous && !self.failed).then_some(query)
     }
+}
+
+/// Docker's `all` becomes the largest number.
+fn parse_tail(text: &str) -> Result<usize> {
+    let number = text.parse().ok().or((text == "all").then_some(usize::MAX));
+    number.ok_or_else(|| {
+        usage_error(
+            format!("{text:?} is not a number of lines"),
+            "write a number, or all",
+        )
+    })
 }
 
 /// A number is an age in seconds. If it is as large as a time since 1970, it is that, as in Docker.
@@ -118,7 +136,10 @@ fn parse_service(text: &str) -> Result<String> {
 }
 
 pub(crate) async fn run(context: &CommandContext, args: &LogsArgs) -> Result<()> {
-    if args.requests {
+    if !args.follow && args.since > Some(SystemTime::now() + MAX_CLOCK_DIFFERENCE) {
+        let hint = "a time without a zone is local; add Z for UTC";
+        return Err(usage_error("the time of --since is in the future", hint));
+    } else if args.requests {
         return requests::run(context, args).await;
     }
     match (&args.name, &args.service) {
@@ -151,7 +172,7 @@ async fn print_service(context: &CommandContext, args: &LogsArgs, name: &str) ->
             None => return service::run(client, name, node, query).await,
         },
     };
-    let result = search::run(&client, &full_name, args.search(node), args.timestamps).await;
+    let result = search::run(context, &full_name, args.search(node), args.timestamps).await;
     match (result, args.query()) {
         // A node without Docker cannot search, but reads existing containers.
         (Err(error), Some(query)) if error.kind() == ErrorKind::Unsupported => {
@@ -207,12 +228,14 @@ async fn print_container_or_project(
         .or(former.filter(|_| !is_project && !args.follow));
     if let Some(service) = owner {
         search.replica = Some(name.to_string());
-        return search::run(&client, &service.name, search, args.timestamps).await;
+        return search::run(context, &service.name, search, args.timestamps).await;
     }
     // A project whose first deploy has failed has only logs.
-    let result = search::run(&client, name.as_str(), search, args.timestamps).await;
+    let result = search::run(context, name.as_str(), search, args.timestamps).await;
     match (result, missing) {
-        (Err(_), Some(missing)) if !is_project => Err(missing),
+        (Err(_), Some(missing)) if !is_project => Err(missing.with_hint(
+            "no project has that name either; arpanet2 status lists the projects, and arpanet2 ps --cluster the containers",
+        )),
         (Err(error), None) if !is_project && error.kind() == ErrorKind::NotFound => {
             let message = format!("{name} is neither a project, nor a replica or a command in one");
             let hint = "for a container outside of a project, omit --grep, --until, --timestamps and --failed";

@@ -304,6 +304,7 @@ impl Endpoint {
         let site = &self.api.services.site;
         if !site.stopped.is_cancelled() {
             deployments::jobs::leave(&self.api.services).await;
+            crate::services::logs::finish_copies(&self.api.services).await;
         }
         site.stopped.cancel();
         site.tasks.close();

@@ -24,7 +24,7 @@ pub(super) async fn run(context: &CommandContext, args: &LogsArgs) -> Result<()>
     let mut search = RequestSearch::default();
     search.node = node_lookup::resolve_optional(context, args.node.as_ref()).await?;
     (search.since, search.until) = (args.since, args.until);
-    (search.tail, search.follow) = (args.tail, args.follow);
+    (search.tail, search.follow) = (args.tail(), args.follow);
     (search.grep, search.status) = (args.grep.clone(), args.status.clone());
     let events = client.deployments().search_requests(&name, &search).await;
     let (mut events, mut gaps) = (events.map_err(with_command_hint)?, Gaps::default());

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use arpanet_client::NodeClient;
 use arpanet_client::stdio_frames::StdioFrameKind;
 use arpanet_core::deployment::{LogEvent, LogGap, LogLine, LogSearch};
 use arpanet_core::runtime::OutputStream;
@@ -10,6 +9,7 @@ use arpanet_core::{Error, ErrorKind, Result};
 use futures_util::TryStreamExt;
 
 use super::write_output;
+use crate::context::CommandContext;
 use crate::node_lookup::NodeNames;
 use crate::output::{print_message, printable};
 
@@ -45,11 +45,12 @@ impl Gaps {
 
 /// Prints the result of a search. With `follow`, it waits for a service that does not exist, or no longer does.
 pub(super) async fn run(
-    client: &NodeClient,
+    context: &CommandContext,
     name: &str,
     mut search: LogSearch,
     has_times: bool,
 ) -> Result<()> {
+    let client = &context.client()?;
     let (api, mut nodes) = (client.deployments(), NodeNames::fetch(client).await);
     // A name without a slash can be that of a mistyped container.
     let (mut gaps, mut can_wait, mut is_waiting) = (Gaps::default(), name.contains('/'), false);
@@ -63,7 +64,7 @@ pub(super) async fn run(
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             }
-            events => events.map_err(for_operators)?,
+            events => events.map_err(|error| for_operators(error, name))?,
         };
         if search.tail.take().is_some() {
             search.since = search.since.max(Some(SystemTime::now()));
@@ -83,10 +84,14 @@ pub(super) async fn run(
                 .since
                 .max(line.time.map(|time| time + Duration::from_nanos(1)));
             let kind = match line.stream {
-                OutputStream::Stderr => StdioFrameKind::Stderr,
+                OutputStream::Stderr if !context.global.json => StdioFrameKind::Stderr,
                 _ => StdioFrameKind::Stdout,
             };
-            if !write_output(kind, format(&line, &nodes, has_times).as_bytes())? {
+            let text = match context.global.json {
+                true => format!("{}\n", serde_json::json!(line)),
+                false => format(&line, &nodes, has_times),
+            };
+            if !write_output(kind, text.as_bytes())? {
                 return Ok(());
             }
         }
@@ -99,13 +104,13 @@ pub(super) async fn run(
 }
 
 /// Replaces a hint that names a route of the API.
-fn for_operators(error: Error) -> Error {
+fn for_operators(error: Error, name: &str) -> Error {
     match error.hint() {
         Some(hint) if hint.starts_with("GET /v1/nodes") => {
             error.with_hint("arpanet2 nodes lists the nodes")
         }
         Some(hint) if hint.contains("/history") => {
-            error.with_hint("arpanet2 history PROJECT/SERVICE lists its revisions")
+            error.with_hint(format!("arpanet2 history {name} lists its revisions"))
         }
         Some(hint) if hint.starts_with("GET ") => {
             error.with_hint("arpanet2 status lists the services, such as shop/web")

@@ -32,7 +32,7 @@ pub struct LogSearch {
     pub version: Option<PastVersion>,
     /// Only the revision of a service with this number.
     pub revision: Option<u64>,
-    /// Only the replica or the command with this name.
+    /// Only the replica or the command with this name. Without its last part, as in `shop-web-job-invoices`, it selects all runs of a job.
     pub replica: Option<String>,
     /// Only the containers that ran on this node.
     pub node: Option<NodeAddr>,

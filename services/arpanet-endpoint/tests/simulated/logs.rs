@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use arpanet_core::deployment::{
     CommandRequest, LogEvent, LogGap, LogLine, LogSearch, PastVersion, RemovalRequest, ServiceSpec,
 };
+use arpanet_core::job::JobSpec;
 use arpanet_core::runtime::ContainerSpec;
 use arpanet_core::{ErrorKind, Result};
 use futures_util::{StreamExt, TryStreamExt};
@@ -727,4 +728,30 @@ async fn a_copy_that_a_crash_has_interrupted_keeps_its_lines_and_is_a_gap() {
     let found = cluster.try_search(1, "shop", marks()).await.unwrap();
     assert_eq!(found.texts(), ["mark"]);
     found.assert_gap("has stopped during its copy", false);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_runs_of_a_job_have_their_versions_and_a_common_name() {
+    let cluster = SimulatedCluster::with_images().await;
+    let api = cluster.api(1);
+    for version in ["1", "2"] {
+        let mut spec = web("healthy", version);
+        for job in ["mail", "other"] {
+            let command = format!("echo {job} {version}; exit 0");
+            spec = spec.job(job, JobSpec::new("@yearly", command));
+        }
+        cluster.apply(1, &spec).await.unwrap();
+        wait(10).await;
+        for job in ["shop/web/mail", "shop/web/other"] {
+            api.run_job(job).await.unwrap().finished().await.unwrap();
+        }
+        wait(30).await;
+    }
+    let search = json!({"replica": "shop-web-job-mail"});
+    let found = cluster.try_search(2, "shop/web", search).await.unwrap();
+    assert_eq!(found.texts(), ["mail 1", "mail 2"]);
+    assert_eq!(
+        Vec::from_iter(found.lines.iter().flat_map(|line| line.revision)),
+        [1, 2]
+    );
 }

@@ -84,7 +84,7 @@ impl Search {
             && options
                 .replica
                 .as_ref()
-                .is_none_or(|name| *name == log.replica);
+                .is_none_or(|name| log.is_named(name));
         is_meant.then_some(Selected { log, holder, until })
     }
 

@@ -34,6 +34,8 @@ pub(crate) struct Log {
     /// Whether it belongs to the service API, and a node of version 0.1.6 can remove its project without a [`removal_mark`].
     pub(crate) ends_with_service: bool,
     pub(crate) is_command: bool,
+    /// Whether it is the run of a job, which has the revision that is current at its start.
+    pub(crate) is_job: bool,
     /// Whether the container was rolled back. For an excerpt, it can also have crashed.
     pub(crate) has_failed: bool,
     pub(crate) is_excerpt: bool,
@@ -76,6 +78,7 @@ impl Log {
                 && all_labels.get(labels::CONFIG_HASH) != COMPOSE_REVISION,
             ends_with_service: all_labels.is_applied(),
             is_command: all_labels.is_command(),
+            is_job: all_labels.job().is_some(),
             has_failed: container.place() == Place::Failed && !is_move,
             is_excerpt: false,
             first: created,
@@ -102,8 +105,17 @@ impl Log {
         }
         let history = states.get(&self.service).into_iter();
         let mut history = history.flat_map(DesiredState::history);
-        let found = history.find(|revision| revision.id == self.revision);
+        let found = history.find(|revision| match self.is_job {
+            true => revision.generation <= self.placed_at,
+            false => revision.id == self.revision,
+        });
         self.number = self.number.or(found.map(|revision| revision.number));
+    }
+
+    /// Whether its container has this name. The name of a command also counts without its random end.
+    pub(crate) fn is_named(&self, name: &str) -> bool {
+        let start = self.replica.rsplit_once('-').map(|(start, _)| start);
+        self.replica == name || (self.is_command && start == Some(name))
     }
 
     /// Whether it can have a line between two times.

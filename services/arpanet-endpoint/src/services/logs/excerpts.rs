@@ -67,6 +67,7 @@ impl PastLog {
             is_applied: desired.is_applied(),
             ends_with_service: desired.is_applied(),
             is_command: false,
+            is_job: false,
             has_failed: version == FAILED,
             is_excerpt: true,
             first,

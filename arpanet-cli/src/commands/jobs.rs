@@ -2,18 +2,24 @@
 
 use std::io::{stderr, stdout};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use arpanet_client::CommandResult;
 use arpanet_core::job::{JobOutcome, JobRun, JobStatus};
 use arpanet_core::runtime::OutputStream;
 use arpanet_core::{Deployments, Error, ErrorKind, Result};
 use clap::{Args, Subcommand};
+use futures_util::future::join_all;
 use itertools::Itertools;
+use tokio::time::sleep;
 
 use crate::context::CommandContext;
 use crate::node_lookup::NodeNames;
 use crate::output::{printable, table, write_bytes};
 use crate::units::format_time;
+
+/// The time in which a node reads the jobs of a new revision.
+const LEARNING_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub(crate) struct JobsArgs {
@@ -96,13 +102,35 @@ fn render(jobs: &[JobStatus], names: &NodeNames) -> String {
         .join("\n")
 }
 
+/// Returns the jobs whose ids match. Without any, it first waits for the revisions of an `up` that has just ended.
+async fn find(
+    deployments: &dyn Deployments,
+    is_match: impl Fn(&str) -> bool,
+) -> Result<Vec<JobStatus>> {
+    let mut jobs = deployments.jobs().await?;
+    if !jobs.iter().any(|job| is_match(&job.id())) {
+        let services = deployments.list().await?;
+        // That call returns when the revision is recorded.
+        join_all(
+            services
+                .iter()
+                .map(|service| deployments.history(&service.name)),
+        )
+        .await;
+        sleep(LEARNING_TIME).await;
+        jobs = deployments.jobs().await?;
+    }
+    jobs.retain(|job| is_match(&job.id()));
+    Ok(jobs)
+}
+
 /// Returns the id of the only job that ends with this name.
 async fn resolve(deployments: &dyn Deployments, name: String) -> Result<String> {
     if name.split('/').count() > 2 {
         return Ok(name);
     }
-    let mut ids = Vec::from_iter(deployments.jobs().await?.iter().map(JobStatus::id));
-    ids.retain(|id| id.ends_with(&format!("/{name}")));
+    let jobs = find(deployments, |id| id.ends_with(&format!("/{name}"))).await?;
+    let ids = Vec::from_iter(jobs.iter().map(JobStatus::id));
     match &ids[..] {
         [] => Err(not_found(format!(
             "no job has the name {:?}",
@@ -156,15 +184,16 @@ pub(crate) async fn run(context: &CommandContext, args: JobsArgs) -> Result<Exit
         Some(JobsCommand::Ls { scope }) => scope,
         None => None,
     };
-    let mut jobs = deployments.jobs().await?;
-    if let Some(scope) = scope {
-        jobs.retain(|job| job.id().starts_with(&format!("{scope}/")));
-        if jobs.is_empty() {
-            return Err(not_found(format!(
-                "{:?} has no job",
-                Error::sanitize(&scope)
-            )));
-        }
+    let prefix = scope.as_ref().map(|scope| format!("{scope}/"));
+    let jobs = find(deployments, |id| {
+        id.starts_with(prefix.as_deref().unwrap_or_default())
+    })
+    .await?;
+    if let Some(scope) = scope.filter(|_| jobs.is_empty()) {
+        return Err(not_found(format!(
+            "{:?} has no job",
+            Error::sanitize(&scope)
+        )));
     }
     let names = NodeNames::fetch(&client).await;
     context.print(&jobs, |jobs| render(jobs, &names))?;

@@ -35,7 +35,7 @@ fn of_job(state: &ClusterState, job: &JobStatus) -> Option<Problem> {
     } else if let Some(run) = failed {
         let (started, container) = (format_time(run.started), &run.container);
         let repeat = format!(
-            "`arpanet2 logs {service} --since {started} | grep {container}` has its output, and `arpanet2 jobs run {id}` repeats it"
+            "`arpanet2 logs {container}` has its output, and `arpanet2 jobs run {id}` repeats it"
         );
         let (result, hint) = match run.outcome {
             JobOutcome::Lost => (

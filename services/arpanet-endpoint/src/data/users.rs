@@ -11,7 +11,7 @@ use tokio::sync::OwnedMutexGuard;
 use super::DataAccess;
 use super::sharing::users;
 use super::source::{Part, Source};
-use crate::docker::{Container, ContainerKey, Parameters, Settings, Status, labels};
+use crate::docker::{Container, ContainerKey, Labels, Parameters, Settings, Status, labels};
 use crate::error::Result;
 use crate::inventory::job_runs::{self, JobPause};
 use crate::model::{AnyContainer, Details, RunState, UrlClaim};
@@ -52,9 +52,11 @@ impl DataAccess {
         let (inventories, mut pauses) = (&self.services.inventories, Vec::new());
         if !inventories.jobs.ids().is_empty() {
             let users = users(&inventories.site, parts, false).await?;
-            for project in
-                BTreeSet::from_iter(users.iter().map(|user| user.labels().get(labels::PROJECT)))
-            {
+            // The volume of a lost service has no container yet.
+            let of_volumes = parts.iter().map(|part| Labels(&part.labels));
+            let all = users.iter().map(Container::labels).chain(of_volumes);
+            let projects = BTreeSet::from_iter(all.map(|own| own.get(labels::PROJECT)));
+            for project in projects {
                 pauses.push(job_runs::pause(inventories, project).await?);
             }
         }

@@ -48,10 +48,11 @@ pub(super) fn begin(
         command.with_container(move |created| async move {
             let (engine, id) = (&created.engine, created.container.id());
             start(&services, engine, id).await?;
+            let mut options = LogOptions::all().follow();
             // An engine whose logging driver keeps nothing still has the exit code.
             let (result, _) = tokio::join!(
                 wait_for_result(&created, limit),
-                forward_lines(engine, id, created.plan.replica(), &events)
+                forward_lines(engine, id, created.plan.replica(), &mut options, &events)
             );
             match (result?, limit) {
                 ((_, true), Some(limit)) => {
@@ -226,14 +227,17 @@ async fn wait_for_result(created: &Created, limit: Option<Duration>) -> Result<(
     Ok(result.await.map_err(|error| error.context(context))?)
 }
 
+/// Sends the output of a container, and makes the options continue after each line.
 pub(super) async fn forward_lines(
     engine: &Engine,
     id: &ContainerId,
     name: &str,
+    options: &mut LogOptions,
     events: &Events<LogLine, i32>,
 ) -> Result<()> {
-    let mut output = engine.logs(id, &LogOptions::all().follow()).await?;
+    let mut output = engine.logs(id, options).await?;
     while let Some(entry) = output.next().await? {
+        options.since = (entry.time.map(|time| time + Duration::from_nanos(1))).or(options.since);
         let line = entry.into_line(name, engine.node);
         if events.send(Update::Event(line)).await.is_err() {
             break;

@@ -8,10 +8,11 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::Inventories;
-use crate::docker::{Labels, labels};
+use super::queue::stop_command;
+use crate::docker::{ContainerId, Labels};
 use crate::error::{Error, Result};
 use crate::model::{AnyContainer, ContainerSummary, ServiceId, revision_of};
-use crate::transport::{LocalLock, RemovalOptions, Site};
+use crate::transport::{LocalLock, RemovalOptions, Site, history};
 
 const MAX_WAIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -93,11 +94,23 @@ pub(crate) async fn pause_for_deploy(
     pause(inventories, desired.name()).await.map(Some)
 }
 
+/// Whether a command or the end of its engine has stopped a container of this node. Many programs exit with 0 then, although their work is not done.
+pub(crate) async fn was_stopped(inventories: &Inventories, id: &ContainerId) -> bool {
+    // The inventory might not have the event yet, and the engine might not have it any more.
+    let events = history::recent(&inventories.site.local, ["kill"]).await;
+    let refreshed = inventories.refresh_containers(&[id]).await;
+    let inventory = inventories.site.inventory();
+    let known = inventory.containers.get(id);
+    (events.iter().filter_map(stop_command)).any(|(stopped, _)| *stopped == *id)
+        || known.is_some_and(|known| known.is_stopped_by_command() || known.is_interrupted())
+        || refreshed.is_err_and(|error| error.is_unavailable())
+}
+
 /// Removes the runs whose service no longer exists. Compose does not see them, and would skip their volumes and networks.
 pub(crate) async fn remove_orphans(inventories: &Inventories) {
     let nodes = inventories.site.nodes();
     let is_orphan = |known: &ContainerSummary| {
-        known.labels().has(labels::JOB)
+        known.labels().job().is_some()
             && ServiceId::declared(known.labels())
                 .is_some_and(|service| !inventories.desired(&service).exists())
     };
@@ -120,7 +133,7 @@ pub(crate) async fn wait_on(site: &Site, node: NodeAddr) {
     let has_run = || {
         let nodes = site.nodes();
         nodes.engine(node).is_some()
-            && (nodes.containers_on(node)).any(|known| known.labels().has(labels::JOB))
+            && (nodes.containers_on(node)).any(|known| known.labels().job().is_some())
     };
     while has_run() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;

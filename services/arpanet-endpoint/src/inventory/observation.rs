@@ -73,7 +73,7 @@ pub(super) fn needs_inspection(
         || (follows_downtime && previous.is_none_or(|old| old.state() != ServingState::Stopped));
     !listed.is_running()
         && (listed.exit_code() != Some(0) || can_be_interrupted)
-        && (listed.service().is_some() || listed.labels().has(labels::JOB))
+        && (listed.service().is_some() || listed.labels().job().is_some())
 }
 
 impl Observation<'_> {

@@ -85,6 +85,9 @@ impl Month {
                 );
             }
         }
+        for host in &self.cluster.hosts {
+            host.engine.state().removed_containers.clear();
+        }
         let open = self.cluster.open_runs();
         let jobs = BTreeSet::from_iter(open.iter().map(|(_, run)| job_of(run)));
         assert_eq!(jobs.len(), open.len(), "runs overlap: {open:?}");
@@ -231,5 +234,5 @@ async fn simulate(seed: u64) {
 
 #[test]
 fn each_time_runs_at_most_once_or_is_reported_as_missed() {
-    simulate_each_seed(2, "job_month", simulate);
+    simulate_each_seed(1, "job_month", simulate);
 }

@@ -515,7 +515,9 @@ async fn a_drain_waits_for_a_run_and_the_removal_of_its_service_ends_it() {
     );
     cluster.pass_hour(2).await;
     cluster.runner();
-    cluster.docker(0).down(&[]).await.unwrap();
+    let docker = cluster.docker(0);
+    docker.begin_compose_run();
+    docker.down(&[]).await.unwrap();
     wait(20).await;
     assert!(
         cluster
@@ -591,7 +593,9 @@ async fn a_run_keeps_a_deploy_off_its_data_but_not_the_removal_of_that() {
     };
     let cluster = start(version("1")).await;
     cluster.pass_hour(1).await;
-    let refused = cluster.docker(0).up(&[version("2")]).await;
+    let docker = cluster.docker(0);
+    docker.begin_compose_run();
+    let refused = docker.up(&[version("2")]).await;
     assert_refused(refused, &["the job shop/web/report is running"]);
     let services = [version("2")];
     tokio::join!(cluster.compose_up(0, &services), async {
@@ -600,7 +604,8 @@ async fn a_run_keeps_a_deploy_off_its_data_but_not_the_removal_of_that() {
     });
     cluster.pass_hour(2).await;
     cluster.runner();
-    cluster.docker(0).down(&services).await.unwrap();
+    docker.begin_compose_run();
+    docker.down(&services).await.unwrap();
     assert!((cluster.hosts.iter()).all(|host| host.engine.state().volumes.is_empty()));
 }
 
@@ -645,4 +650,25 @@ async fn a_run_waits_for_its_dependency_and_fails_if_it_is_stopped() {
         (last.outcome, last.exit_code),
         (JobOutcome::Failed, Some(0))
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_output_of_a_requested_run_continues_after_a_restart_of_its_agent() {
+    let cluster = start(web("@yearly echo begin; sleep 9000").on(1)).await;
+    let mut operation = cluster.api(0).run_job(ID).await.unwrap();
+    assert_eq!(operation.next().await.unwrap().text, "begin");
+    cluster.stop_endpoint(1).await;
+    wait(2).await;
+    let (_, run) = cluster.open_runs().remove(0);
+    (cluster.hosts[1]
+        .engine
+        .state()
+        .containers
+        .get_mut(&run.id)
+        .unwrap())
+    .print("end");
+    cluster.start_endpoint(1).await;
+    cluster.end_runs(0);
+    assert_eq!(operation.next().await.unwrap().text, "end");
+    assert_eq!(operation.finished().await.unwrap(), 0);
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::overlap::{Footprint, name_obstacle};
 use super::ports;
-use crate::docker::{Container, Settings, Status, labels};
+use crate::docker::{Container, Settings, Status};
 use crate::error::Result;
 use crate::model::{AnyContainer, DataKind, Dependencies, Place};
 
@@ -81,7 +81,7 @@ impl PortabilityFacts {
             reason.to_owned()
         } else if let Some(path) = data.iter().find(|data| data.kind == DataKind::Path) {
             format!("it uses {path}")
-        } else if container.labels().has(labels::JOB) {
+        } else if container.labels().job().is_some() {
             "it is the run of a job, which must end first".to_owned()
         } else if container.labels().is_one_off() {
             "it runs only once".to_owned()

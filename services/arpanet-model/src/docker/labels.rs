@@ -286,6 +286,12 @@ impl<'a> Labels<'a> {
         self.get(ONE_OFF) == "True"
     }
 
+    /// Returns the name of the job whose run the container is. A replica can have that label from its image.
+    pub fn job(self) -> Option<&'a str> {
+        Some(self.get(JOB))
+            .filter(|name| !name.is_empty() && self.is_one_off() && self.is_applied())
+    }
+
     /// Returns the value of [`GROUP`] if the container was created with the label [`label::GROUP`]. An image cannot set that.
     pub fn membership(self) -> Option<&'a str> {
         Some(self.get(GROUP)).filter(|group| is_named_group(group))

@@ -57,7 +57,10 @@ fn check_can_run(services: &Services, desired: &DesiredState) -> Result<()> {
         can_run && known.has_exclusive_data() && desired.is_outdated(*known)
     };
     let (problem, hint) = if desired.is_stopped() {
-        (format!("{service} is stopped"), "start it first")
+        (
+            format!("{service} is stopped"),
+            "start it with docker compose start, or through the service API",
+        )
     } else if replicas.is_empty() && has_data {
         // The engine would create a volume that the cluster has lost.
         (

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use arpanet_core::deployment::{LogLine, Operation};
 use arpanet_core::job::{JobOutcome, JobRun};
+use arpanet_core::runtime::LogOptions;
 use arpanet_core::{Error, ErrorKind, Result};
+use futures_util::FutureExt;
 use tokio::time::{Instant, sleep};
 
 use super::launch;
@@ -58,17 +60,21 @@ pub(in crate::deployments) async fn begin(
             )
             .with_hint("repeat the command")
         })?;
-        let (result, ()) = tokio::join!(
-            wait(&services, &id, &run),
-            forward(&services, &id, &run, &events)
-        );
-        let run = result?;
+        let output = forward(&services, &id, &run, &events).map(Ok);
+        let (run, is_complete) = tokio::try_join!(wait(&services, &id, &run), output)?;
         let _ = launch::remove(&services, &run.container, run.node).await;
         let kind = match (run.outcome, run.exit_code) {
             (JobOutcome::TimedOut, _) => ErrorKind::Timeout,
             (JobOutcome::Lost, _) => ErrorKind::Unavailable,
             (JobOutcome::Failed, None | Some(0)) | (_, None) => ErrorKind::Conflict,
-            (_, Some(code)) => return Ok(code),
+            (_, Some(code)) if is_complete => return Ok(code),
+            (_, Some(code)) => {
+                let message = format!(
+                    "the run of {id} has exited with {code}, but a part of its output is missing"
+                );
+                let hint = format!("arpanet2 logs {} prints all of it", run.container);
+                return Err(Error::new(ErrorKind::Unavailable, message).with_hint(hint));
+            }
         };
         Err(Error::new(
             kind,
@@ -99,22 +105,42 @@ async fn wait(services: &Services, id: &str, run: &JobRun) -> Result<JobRun> {
     }
 }
 
-/// Sends the output as soon as the container has started. An engine whose logging driver keeps nothing has none.
-async fn forward(services: &Services, id: &str, run: &JobRun, events: &Events<LogLine, i32>) {
-    let Some(engine) = services.site.nodes().engine(run.node).cloned() else {
-        return;
-    };
-    loop {
+/// Sends the output of a run, also across a restart of its agent. Returns false if a part might be missing.
+async fn forward(
+    services: &Services,
+    id: &str,
+    run: &JobRun,
+    events: &Events<LogLine, i32>,
+) -> bool {
+    let (name, mut options) = (&run.container, LogOptions::all().follow());
+    let (mut is_complete, mut ended) = (false, None::<Instant>);
+    while ended.is_none_or(|time| time.elapsed() < READ_INTERVAL) && !events.is_closed() {
         let last = services.inventories.jobs.record(id).last;
-        let has_ended = last.is_some_and(|last| last.container == run.container);
-        match engine.inspect(&run.container).await {
-            Ok(container) if container.status() != Status::Created => {
-                let _ =
-                    command::forward_lines(&engine, container.id(), &run.container, events).await;
-                return;
-            }
-            Ok(_) if !has_ended => sleep(RETRY_INTERVAL).await,
-            _ => return,
+        if last.is_some_and(|last| last.container == *name) {
+            ended.get_or_insert_with(Instant::now);
         }
+        if let Some(engine) = services.site.nodes().engine(run.node).cloned() {
+            match engine.inspect(name).await {
+                Err(error) if error.is_not_found() => break,
+                Err(_) => {}
+                Ok(container) if container.status() == Status::Created => {
+                    if ended.is_some() {
+                        break;
+                    }
+                }
+                Ok(container) => {
+                    let sent =
+                        command::forward_lines(&engine, container.id(), name, &mut options, events)
+                            .await;
+                    // An engine whose logging driver keeps nothing has no output.
+                    is_complete = !sent.is_err_and(|error| error.kind() == ErrorKind::Unavailable);
+                    if is_complete && !container.is_running() {
+                        break;
+                    }
+                }
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
     }
+    is_complete
 }

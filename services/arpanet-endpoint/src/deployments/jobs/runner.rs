@@ -9,9 +9,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::launch;
 use crate::deployments::command;
-use crate::docker::{Container, ContainerId, Json, Status};
+use crate::docker::{Container, Json, Status};
 use crate::error::{Error, Fault, Optional, Result};
 use crate::inventory::job_ledger::{self, Consensus, split_id};
+use crate::inventory::job_runs;
 use crate::model::ContainerSummary;
 use crate::model::job_record::{Claim, JobRecord};
 use crate::services::{Services, fencing};
@@ -185,7 +186,8 @@ impl Runner<'_> {
             ),
             None => Some(self.now()),
         };
-        let is_stopped = code == 0 && !is_late && self.was_stopped(id).await;
+        let is_stopped =
+            code == 0 && !is_late && job_runs::was_stopped(&services.inventories, id).await;
         run.exit_code = Some(code);
         (run.outcome, run.cause) = match limit.filter(|_| is_late) {
             Some(limit) => {
@@ -210,17 +212,6 @@ impl Runner<'_> {
             None => (JobOutcome::Failed, format!("it has exited with {code}")),
         };
         Ok(run)
-    }
-
-    /// Whether a container has ended by a signal of its engine. Many programs exit with 0 then, although their work is not done.
-    async fn was_stopped(self, id: &ContainerId) -> bool {
-        let refreshed = self.services.inventories.refresh_containers(&[id]).await;
-        if refreshed.is_err_and(|error| error.is_unavailable()) {
-            return true;
-        }
-        let inventory = self.services.site.inventory();
-        (inventory.containers.get(id))
-            .is_some_and(|known| known.is_stopped_by_command() || known.is_interrupted())
     }
 
     /// Returns why a run must end early. Fails with the `doubt` as soon as a majority can confirm the claim.

@@ -11,8 +11,6 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{check_can_run, is_stopped, launch, learn, runner};
-use crate::deployments::state;
-use crate::docker::labels;
 use crate::error::Result;
 use crate::inventory::job_ledger::{self, split_id};
 use crate::inventory::job_runs;
@@ -62,11 +60,12 @@ pub(in crate::deployments) async fn run(services: Arc<Services>) {
         let (now, mut pause) = (ledger.now(site), has_jobs.then_some(MAX_PAUSE));
         for id in ledger.ids() {
             let record = ledger.record(&id);
-            if let Some(next) = record.next() {
-                let wait = Duration::from_secs(next)
-                    .checked_sub(now)
-                    .unwrap_or(MAX_PAUSE);
-                pause = Some(pause.unwrap_or(MAX_PAUSE).min(wait));
+            if let Some(next) = record
+                .next()
+                .map(Duration::from_secs)
+                .filter(|next| *next > now)
+            {
+                pause = Some(pause.unwrap_or(MAX_PAUSE).min(next - now));
             }
             if needs_write(&services, &id) {
                 spawn(&id, coordinate(Arc::clone(&services), id.clone()).boxed());
@@ -129,9 +128,7 @@ fn local_runs(services: &Services) -> Vec<(String, String)> {
         runs.extend(claim.map(|claim| (id, claim.run.container)));
     }
     for known in site.inventory().containers.values() {
-        let name = known.labels().get(labels::JOB);
-        if !name.is_empty()
-            && state::is_command(known)
+        if let Some(name) = known.labels().job()
             && (known.is_running || runner::is_leftover(known))
             && let Some(service) = ServiceId::declared(known.labels())
         {

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::HOSTS;
 use super::shop::Shop;
 use crate::pages::block;
-use crate::test_lab::assert_contains;
+use crate::test_lab::{BINARY, assert_contains};
 use crate::waiting::{wait_for, wait_for_within};
 
 const GUIDE: &str = include_str!("../../../../../docs/guides/jobs.md");
@@ -47,7 +47,7 @@ cat traps.txt
 /// Waits for a successful run of `tick` after a scheduled time, and returns it.
 fn wait_for_tick(shop: &Shop, host: &str, after: u64) -> Value {
     let last_run = || {
-        let jobs: Value = serde_json::from_str(&shop.run(host, "arpanet2 jobs --json")).unwrap();
+        let jobs: Value = serde_json::from_str(&shop.lab.arpanet2(host, "jobs --json")).unwrap();
         let mut all = jobs.as_array().unwrap().iter();
         (all.find(|job| job["name"] == "tick")).map_or(Value::Null, |job| job["last"].clone())
     };
@@ -72,16 +72,17 @@ fn a_job_of_each_minute_outlasts_the_node_that_ran_it(shop: &Shop) {
     std::fs::write(shop.path("compose.yaml"), file).unwrap();
     shop.run("node1", "docker compose up -d");
 
-    let failed = shop.run("node2", "arpanet2 jobs run shop/web/fails 2>&1 || echo $?");
+    let run = |host, script: &str| shop.run(host, &script.replace("arpanet2", BINARY));
+    let failed = run("node2", "arpanet2 jobs run shop/web/fails 2>&1 || echo $?");
     assert_eq!(failed, "100% broken\n7");
     assert_contains(
-        &shop.run("node3", "arpanet2 jobs"),
+        &shop.lab.arpanet2("node3", "jobs"),
         &["shop/web/invoices", "failed with 7"],
     );
-    let status = shop.run("node3", "arpanet2 status --check 2>&1 || echo degraded");
+    let status = run("node3", "arpanet2 status --check 2>&1 || echo degraded");
     assert_contains(&status, &["the job shop/web/fails has failed", "degraded"]);
 
-    let stopped = shop.run("node2", STOP_A_RUN);
+    let stopped = run("node2", STOP_A_RUN);
     assert_contains(&stopped, &["has stopped it", "code 1"]);
 
     let first = wait_for_tick(shop, "node1", 0);
@@ -95,14 +96,12 @@ fn a_job_of_each_minute_outlasts_the_node_that_ran_it(shop: &Shop) {
     );
     wait_for(
         "its output",
-        || shop.run("node1", "arpanet2 logs shop/web"),
+        || shop.lab.arpanet2("node1", "logs shop/web"),
         has_run,
     );
 
-    let index = first["node"].as_str().unwrap()[2..]
-        .parse::<usize>()
-        .unwrap()
-        - 1;
+    let mut addresses = ["0.1", "0.2", "0.14"].into_iter();
+    let index = addresses.position(|node| first["node"] == node).unwrap();
     shop.lab.power_off(HOSTS[index]);
     let second = wait_for_tick(
         shop,

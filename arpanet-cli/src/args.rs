@@ -102,8 +102,9 @@ pub(crate) enum Command {
     Services(commands::services::ListArgs),
     /// Show each service's requests of the last minute, its processor use and its memory
     Top {
-        /// Only the services of this project
-        project: Option<String>,
+        /// Only this project or service
+        #[arg(value_name = "PROJECT|PROJECT/SERVICE", value_parser = commands::history::parse_name)]
+        name: Option<String>,
     },
     /// List the kept releases of a project, or revisions of a service, with their changes
     History {

@@ -131,7 +131,7 @@ async fn dispatch_async(context: &CommandContext, command: Command) -> Result<Ex
         Command::Events(args) => commands::events::run(context, &args).await,
         Command::Label(args) => commands::label::run(context, args).await,
         Command::Services(args) => commands::services::list(context, &args).await,
-        Command::Top { project } => commands::top::run(context, project).await,
+        Command::Top { name } => commands::top::run(context, name.as_deref()).await,
         Command::History { name } => commands::history::run(context, &name)
             .await
             .map_err(error_output::with_command_hint),

@@ -7,15 +7,21 @@ use itertools::Itertools;
 use crate::context::CommandContext;
 use crate::error_output::with_command_hint;
 use crate::output::{or_dash, printable, table};
+use crate::service_lookup;
 use crate::units::format_bytes;
 
 const COLUMNS: [&str; 6] = ["SERVICE", "REQUESTS/S", "P95", "5XX", "CPU", "MEMORY"];
 
-pub(crate) async fn run(context: &CommandContext, project: Option<String>) -> Result<()> {
+pub(crate) async fn run(context: &CommandContext, name: Option<&str>) -> Result<()> {
+    let project = name.and_then(|name| name.split('/').next());
     let mut query = ActivityQuery::default();
-    (query.project, query.usage) = (project, true);
+    (query.project, query.usage) = (project.map(str::to_owned), true);
     let activity = context.client()?.deployments().activity(&query).await;
-    let activity = activity.map_err(with_command_hint)?;
+    let mut activity = activity.map_err(with_command_hint)?;
+    if let Some(name) = name.filter(|name| name.contains('/')) {
+        let service = service_lookup::find(&context.client()?, name).await?;
+        activity.services.retain(|own| own.service == service.name);
+    }
     context.print(&activity, |activity: &Activity| {
         table(&COLUMNS, activity.services.iter().map(row))
     })?;

@@ -111,7 +111,7 @@ fn lists_and_counts_each_request_once_and_without_secrets() {
         1,
         &["has no URL"],
     );
-    let top = lab.arpanet2("node3", "top broken");
+    let top = lab.arpanet2("node3", "top broken/web");
     assert_contains(&top, &["broken/web", " ms ", " 100 % ", "MiB"]);
 
     let metrics = site.run(OUTSIDE, &format!("curl -s {}:9520/metrics", ADDRESSES[0]));

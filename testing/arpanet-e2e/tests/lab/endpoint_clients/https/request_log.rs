@@ -78,7 +78,7 @@ fn lists_and_counts_each_request_once_and_without_secrets() {
     );
     lab.expect_error(
         "node2",
-        "logs shop --requests",
+        "logs shop --requests --status 5xx",
         1,
         &["the requests on node3 are missing"],
     );
@@ -112,7 +112,8 @@ fn lists_and_counts_each_request_once_and_without_secrets() {
         &["has no URL"],
     );
     let top = lab.arpanet2("node3", "top broken/web");
-    assert_contains(&top, &["broken/web", " ms ", " 100 % ", "MiB"]);
+    assert_contains(&top, &["broken/web", " ms ", " 100 % "]);
+    assert!(top.ends_with('M'), "{top}");
 
     let metrics = site.run(OUTSIDE, &format!("curl -s {}:9520/metrics", ADDRESSES[0]));
     let series = r#"arpanet2_requests_total{project="shop",service="web",status="5xx"} 0"#;

@@ -29,7 +29,15 @@ pub(super) async fn run(context: &CommandContext, args: &LogsArgs) -> Result<()>
     let events = client.deployments().search_requests(&name, &search).await;
     let (mut events, mut gaps) = (events.map_err(with_command_hint)?, Gaps::default());
     let mut is_empty = true;
-    while let Some(event) = events.try_next().await? {
+    let interrupted = |error: Error| {
+        if error.kind() != ErrorKind::Unavailable {
+            return error;
+        }
+        let message = "the output is incomplete, because the connection to the agent was lost";
+        Error::new(ErrorKind::Unavailable, message)
+            .with_hint("when arpanet2 runs again, pass the time of the last line as --since")
+    };
+    while let Some(event) = events.try_next().await.map_err(interrupted)? {
         let request = match event {
             RequestEvent::Request(request) => request,
             RequestEvent::Gap(gap) => {

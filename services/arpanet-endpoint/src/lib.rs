@@ -29,11 +29,15 @@ pub use self::cleanup::{remove_keepers, remove_proxy_replicas, stop_containers_w
 #[doc(hidden)]
 pub use self::decisions::moves::example::ExampleCluster;
 pub use self::decisions::placement;
+#[doc(hidden)]
+pub use self::deployments::activity::ContainerUsage;
 pub use self::endpoint::Endpoint;
 pub use self::inventory::applications::observe_applications;
 pub use self::model::Access;
 #[doc(hidden)]
 pub use self::model::Url;
+#[doc(hidden)]
+pub use self::services::requests::RequestCounts;
 pub use self::transport::{BackupCatalog, EndpointConfig, EngineHost, UrlProxy};
 pub use self::volumes::archive::VolumeExport;
 

@@ -15,7 +15,7 @@ use super::{not_found, state};
 use crate::model::{AnyContainer, ContainerSummary, ServiceId};
 use crate::services::Services;
 use crate::services::requests::{self, Selection, seconds};
-use crate::transport::{Node, Request};
+use crate::transport::Node;
 
 /// Prometheus waits 10 s for all metrics.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -128,9 +128,7 @@ async fn sample(
 pub(crate) async fn measure_here(services: &Services) -> Vec<ContainerUsage> {
     let (engine, inventory) = (&services.site.local, services.site.inventory());
     let measure = async |known: &ContainerSummary| {
-        let request = Request::get(format!("/containers/{}/stats", known.id));
-        let request = request.param("stream", false).param("one-shot", true);
-        let stats = engine.json(request).await.ok()?;
+        let stats = engine.stats_at_once(&known.id).await.ok()?;
         let nanoseconds = stats["cpu_stats"]["cpu_usage"]["total_usage"].as_f64()?;
         Some(ContainerUsage {
             service: service_of(known),

@@ -13,11 +13,8 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::{invalid, not_found, stopped};
-use crate::model::DesiredStates;
 use crate::services::requests::reading::{ListRequests, Range, ReadRequests};
-use crate::services::requests::{
-    self, Loss, Position, Selection, has_proxy, is_removed, nanoseconds,
-};
+use crate::services::requests::{self, Endings, Loss, Position, Selection, has_proxy, nanoseconds};
 use crate::services::{Services, logs};
 use crate::transport::Node;
 
@@ -81,7 +78,7 @@ pub(super) fn search(
         search,
         events: events.clone(),
         started: SystemTime::now(),
-        states: DesiredStates::new(),
+        endings: Endings::default(),
         sources: BTreeMap::new(),
         complete_nodes: BTreeSet::new(),
         missing_nodes: BTreeSet::new(),
@@ -116,7 +113,7 @@ struct Merge {
     search: RequestSearch,
     events: mpsc::Sender<RequestEvent>,
     started: SystemTime,
-    states: DesiredStates,
+    endings: Endings,
     sources: BTreeMap<SourceId, Source>,
     /// The nodes that have been listed since their last replica of the proxy has gone. They get no further requests.
     complete_nodes: BTreeSet<NodeAddr>,
@@ -154,10 +151,9 @@ impl Merge {
     /// Without such a service, the name can belong to another customer.
     fn continues(&self, followed: &mut BTreeMap<String, u64>) -> bool {
         let now = nanoseconds(SystemTime::now());
-        let states = self.selection.states(&self.services);
+        let endings = Endings::of(&self.services, &self.selection);
         let names = existing(&self.services, &self.selection);
-        followed
-            .retain(|name, since| names.contains_key(name) && !is_removed(&states, name, *since));
+        followed.retain(|name, since| names.contains_key(name) && !endings.covers(name, *since));
         let continues = !followed.is_empty();
         for name in names.into_keys() {
             followed.entry(name).or_insert(now);
@@ -188,7 +184,7 @@ impl Merge {
 
     /// Extends the sources to the present ends of the nodes' files.
     async fn list(&mut self) {
-        self.states = self.selection.states(&self.services);
+        self.endings = Endings::of(&self.services, &self.selection);
         let nodes = self.services.site.nodes().select(|node| {
             node.takes_part()
                 && self.search.node.is_none_or(|only| only == node.address)
@@ -264,8 +260,7 @@ impl Merge {
         }
         (range.from, range.to) = (page.from, page.to);
         // A node that has just returned might not know of a removal yet.
-        (page.requests)
-            .retain(|request| !is_removed(&self.states, service, nanoseconds(request.time)));
+        (page.requests).retain(|request| !self.endings.covers(service, nanoseconds(request.time)));
         Some(page.requests)
     }
 

@@ -286,6 +286,13 @@ impl Engine {
             .await
     }
 
+    /// Same as [`stats`](Self::stats), without the wait for a second sample.
+    pub(crate) async fn stats_at_once(&self, container: &str) -> Result<Value> {
+        let request = Request::get(format!("/containers/{container}/stats"));
+        let request = request.param("stream", false).param("one-shot", true);
+        self.unless_frozen(self.json(request)).await
+    }
+
     /// Waits until a container has ended, and returns its exit code.
     pub(crate) async fn wait(&self, container: &str) -> Result<i32> {
         let result = self.json(action(container, "wait")).await?;

@@ -12,6 +12,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use serde_json::{Value, from_value, json};
 
 use crate::cluster::{SimulatedCluster, wait};
+use crate::rollbacks::PREVIOUS;
 use crate::urls::{URL, customer, start, web};
 
 const SHOP: &str = "shop/web";
@@ -229,6 +230,26 @@ async fn requests_end_with_their_project_also_on_a_node_that_was_down() {
     wait(5).await;
     assert_eq!(all(&cluster, SHOP).await, "");
     assert!(files(&cluster, 1, SHOP).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_outlast_a_rollback_of_their_service_but_not_a_project_without_a_trace() {
+    let cluster = with_projects().await;
+    let mut added = customer("acme", "https://api.example.com");
+    added.name = "acme/api".to_owned();
+    cluster.apply(0, &added).await.unwrap();
+    for service in ["acme/api", "failed/web"] {
+        serve(&cluster, 1, service, "/kept").await;
+        assert_eq!(files(&cluster, 1, service).len(), 1);
+    }
+    let api = cluster.endpoint(0).deployments();
+    let rollback = api.rollback_project("acme", &PREVIOUS.to(1)).await;
+    rollback.unwrap().finished().await.unwrap();
+    wait(120).await;
+    let listed = api.list().await.unwrap();
+    assert!(listed.iter().all(|service| service.name != "acme/api"));
+    assert_eq!(all(&cluster, "acme").await, "/kept");
+    assert!(files(&cluster, 1, "failed/web").is_empty());
 }
 
 #[tokio::test(start_paused = true)]

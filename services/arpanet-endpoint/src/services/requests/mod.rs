@@ -21,8 +21,9 @@ pub use self::counts::RequestCounts;
 pub(crate) use self::files::{Loss, Position};
 use self::store::Store;
 use super::{Services, logs};
+use crate::docker::labels;
 use crate::error::{Fault, Result};
-use crate::model::{AnyContainer, DesiredState, DesiredStates};
+use crate::model::{AnyContainer, Capability, DesiredState, DesiredStates};
 use crate::transport::{Call, Node, Nodes, Reply, peer_requests};
 
 /// A node that has just started first counts its last hour.
@@ -72,24 +73,52 @@ pub(crate) fn seconds(time: SystemTime) -> u64 {
     nanoseconds(time) / 1_000_000_000
 }
 
-/// Whether the requests of a service from a time in nanoseconds have ended with that service or its project, as its logs do.
-pub(crate) fn is_removed(states: &DesiredStates, service: &str, time: u64) -> bool {
-    let is_applied = states.get(service).is_none_or(DesiredState::is_applied);
-    logs::description::is_removed(states, service, time, is_applied)
+/// The facts that show which requests have ended with their service or its project, as its logs do.
+#[derive(Debug, Default)]
+pub(crate) struct Endings {
+    states: DesiredStates,
+    /// Whether a node of version 0.1.6 can remove a project, which leaves only the tombstones of its services.
+    has_old_nodes: bool,
 }
 
-/// Runs a function on a blocking thread, after deleting what has ended according to these states.
+impl Endings {
+    fn new(services: &Services, states: DesiredStates) -> Self {
+        let has_old_nodes = !services.site.nodes().all_have(Capability::OPERATIONS);
+        Self {
+            states,
+            has_old_nodes,
+        }
+    }
+
+    pub(crate) fn of(services: &Services, selection: &Selection) -> Self {
+        Self::new(services, selection.states(services))
+    }
+
+    /// Whether the requests of a service from a time in nanoseconds have ended.
+    pub(crate) fn covers(&self, service: &str, time: u64) -> bool {
+        let is_applied = (self.states.get(service)).is_none_or(DesiredState::is_applied);
+        logs::description::is_removed(
+            &self.states,
+            service,
+            time,
+            is_applied && self.has_old_nodes,
+        )
+    }
+}
+
+/// Runs a function on a blocking thread, after deleting what has ended.
 async fn access<T: Send + 'static>(
     services: &Services,
     states: DesiredStates,
-    work: impl FnOnce(&mut Store, &DesiredStates) -> T + Send + 'static,
+    work: impl FnOnce(&mut Store, &Endings) -> T + Send + 'static,
 ) -> Result<T> {
     let (shared, site) = (services.requests.clone(), Arc::clone(&services.site));
+    let endings = Endings::new(services, states);
     let work = move || {
         let mut store = shared.0.lock();
         let store = store.get_or_insert_with(|| Store::open(&site.config));
-        store.purge(&states);
-        Ok(work(store, &states))
+        store.purge(&endings);
+        Ok(work(store, &endings))
     };
     Ok(run_blocking(work).await?)
 }
@@ -101,8 +130,8 @@ pub(crate) async fn add(services: &Services, requests: Vec<HttpRequest>) -> Resu
         return Ok(());
     }
     let states = Selection(names.into_iter().cloned().collect()).states(services);
-    access(services, states, |store, states| {
-        store.add(requests, states)
+    access(services, states, |store, endings| {
+        store.add(requests, endings)
     })
     .await
 }
@@ -123,7 +152,25 @@ pub(crate) async fn note_overflow(services: &Services, until: SystemTime) -> Res
 
 /// Deletes the requests that have expired, those of removed projects, and those that exceed the limit of size.
 pub(super) async fn sweep(services: &Services, states: DesiredStates) {
-    let _ = access(services, states, |store, _| store.shrink()).await;
+    // A failed first `up` leaves no tombstone, and tombstones expire. Such requests must not wait for the name's next owner.
+    let projects = services.inventories.are_current().then(|| {
+        let kept = states.values().filter(|state| state.keeps_project());
+        let mut projects = BTreeSet::from_iter(kept.map(|state| state.project().to_owned()));
+        let nodes = services.site.nodes();
+        projects.extend(
+            nodes
+                .containers()
+                .map(|known| known.labels().get(labels::PROJECT).to_owned()),
+        );
+        projects
+    });
+    let sweep = move |store: &mut Store, _: &Endings| {
+        if let Some(projects) = projects {
+            store.retain_projects(&projects);
+        }
+        store.shrink();
+    };
+    let _ = access(services, states, sweep).await;
 }
 
 /// Returns the requests that this node has counted since its start, by service.

@@ -1,6 +1,6 @@
 //! The requests that the proxy on this node has served: their files, their counts and their limits. All methods block.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;
 use std::io;
 use std::path::PathBuf;
@@ -12,8 +12,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 
 use super::counts::{HOUR, History, RequestCounts};
 use super::files::{Files, Loss, PART_BYTES};
-use super::{is_removed, nanoseconds, seconds};
-use crate::model::DesiredStates;
+use super::{Endings, nanoseconds, seconds};
 use crate::services::logs::store::{budget, largest};
 use crate::transport::EndpointConfig;
 
@@ -110,15 +109,15 @@ impl Store {
         })
     }
 
-    /// Counts and keeps requests. `states` are those of their projects.
-    pub(super) fn add(&mut self, requests: Vec<HttpRequest>, states: &DesiredStates) {
+    /// Counts and keeps requests.
+    pub(super) fn add(&mut self, requests: Vec<HttpRequest>, endings: &Endings) {
         let now = seconds(SystemTime::now());
         let by_service =
             (requests.into_iter()).into_group_map_by(|request| request.service.clone());
         for (name, mut requests) in by_service {
             requests.sort_by_key(|request| request.time);
             let has_ended =
-                |request: &HttpRequest| is_removed(states, &name, nanoseconds(request.time));
+                |request: &HttpRequest| endings.covers(&name, nanoseconds(request.time));
             requests.drain(..requests.partition_point(has_ended));
             let Some([first, last]) = requests
                 .first()
@@ -156,12 +155,12 @@ impl Store {
         self.unchecked_bytes += result.unwrap_or(PART_BYTES);
     }
 
-    /// Deletes what has expired, and what has ended with a service or a project of these states.
-    pub(super) fn purge(&mut self, states: &DesiredStates) {
+    /// Deletes what has expired, and what has ended with a service or a project.
+    pub(super) fn purge(&mut self, endings: &Endings) {
         let now = SystemTime::now();
         let oldest = now.checked_sub(self.max_age);
         self.services.retain(|name, service| {
-            let has_ended = |time| is_removed(states, name, time);
+            let has_ended = |time| endings.covers(name, time);
             (service.files).delete(|start, last| Some(last) <= oldest || has_ended(start));
             if service
                 .counted_since
@@ -172,6 +171,18 @@ impl Store {
             }
             service.history.expire(seconds(now));
             !service.history.is_empty() || !service.files.is_empty()
+        });
+    }
+
+    /// Deletes the requests of all other projects.
+    pub(super) fn retain_projects(&mut self, projects: &BTreeSet<String>) {
+        self.services.retain(|name, service| {
+            let project = name.split_once('/').map(|(project, _)| project);
+            let is_kept = project.is_none_or(|project| projects.contains(project));
+            if !is_kept {
+                service.files.delete(|_, _| true);
+            }
+            is_kept
         });
     }
 

@@ -15,7 +15,7 @@ use crate::simulation::TestImage;
 
 pub(super) const TESTS: &[ContractTest<Harness>] = contract_tests! {
     logs_follow_all_replicas:
-        "Returns the output of all replicas. With follow, it includes later replicas, and ends when the service is removed.",
+        "Returns the output of all existing replicas. With follow, it includes later replicas, and ends when the service is removed.",
     a_command_returns_its_output_and_exit_code:
         "Runs a command once, with the image, variables, files, mounts and networks of a spec. The result is its exit code.",
     a_removal_keeps_volumes_unless_asked:

@@ -57,10 +57,10 @@ fn check(output: &str) -> Outcome<()> {
     }
 }
 
-/// Runs `zstdgrep` on all hosts at once.
+/// Runs `zstdgrep` on all hosts at once. It fails if any file lacks a match, so only its output counts.
 fn search_files(hosts: &LabHosts, zstd: &Path) -> Outcome<String> {
     let script = &format!(
-        "'{}' -h {MARK} {PARTS}",
+        "'{}' -h {MARK} {PARTS} || true",
         zstd.with_file_name("zstdgrep").display()
     );
     std::thread::scope(|scope| {

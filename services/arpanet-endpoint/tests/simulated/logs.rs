@@ -706,6 +706,27 @@ async fn a_search_before_the_kept_days_is_an_expected_gap() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_damaged_description_is_a_gap_in_its_period_after_each_restart() {
+    let cluster = SimulatedCluster::with_images().await;
+    cluster.deploy_single("shop/web", 1).await;
+    cluster.print("shop-web-1", ["mark"]);
+    cluster.deploy_single("shop/web", 2).await;
+    for path in cluster.log_files(0) {
+        std::fs::write(path, "damaged").unwrap();
+    }
+    for _ in 0..2 {
+        cluster.stop_endpoint(0).await;
+        cluster.start_endpoint(0).await;
+        cluster.settle().await;
+        let found = cluster.try_search(1, "shop", marks()).await.unwrap();
+        found.assert_gap("its description is damaged", false);
+    }
+    let since = humantime::format_rfc3339_nanos(SystemTime::now()).to_string();
+    let later = cluster.try_search(1, "shop", json!({"since": since})).await;
+    assert!(later.unwrap().gaps.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_copy_that_a_crash_has_interrupted_keeps_its_lines_and_is_a_gap() {
     let cluster = SimulatedCluster::with_images().await;
     cluster.deploy_single("shop/web", 1).await;

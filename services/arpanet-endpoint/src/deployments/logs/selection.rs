@@ -127,7 +127,7 @@ impl Search {
             }
         };
         let gap = |message, is_expected| Some(LogGap::new(node.address, message, is_expected));
-        let (logs, limit) = match engine.within(LIST_TIMEOUT, list).await {
+        let (logs, reported_gap) = match engine.within(LIST_TIMEOUT, list).await {
             Ok(reply) => reply,
             Err(error) => {
                 let message = format!("the logs on {name} are missing: {}", error.message);
@@ -139,7 +139,7 @@ impl Search {
                 .filter_map(|log| self.select(log, node.address)),
         );
         if !is_old {
-            return (logs, limit.and_then(|message| gap(message, true)));
+            return (logs, reported_gap);
         }
         logs.extend(self.existing_on(node));
         let message = format!(

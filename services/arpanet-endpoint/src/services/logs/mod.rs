@@ -42,6 +42,7 @@ pub(super) async fn sweep(services: &Services, states: DesiredStates) {
     excerpts::import_stored(services, true).await;
     let oldest = SystemTime::now().checked_sub(services.site.config.kept_logs_time);
     let sweep = move |store: &LogStore| {
+        store.expire_damage(oldest);
         store.sweep(|kept| Some(kept.kept_at) <= oldest || kept.log.is_removed(&states));
     };
     let _ = services.logs.access(sweep).await;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use arpanet_core::deployment::{LogSearch, PastVersion};
+use arpanet_core::deployment::{LogGap, LogSearch, PastVersion};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::ready;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -25,8 +25,8 @@ const EXPIRY_MARGIN: Duration = Duration::from_mins(1);
 const END: &[u8] = b"\n";
 
 peer_requests! {
-    /// Returns the logs of a project or a service that can have a line in the time of a search, and the gap that the node's settings cause in that time.
-    POST "logs/list" since OPERATIONS: ListLogs(scope: String; search: LogSearch) -> (Vec<Log>, Option<String>);
+    /// Returns the logs of a project or a service that can have a line in the time of a search, and the node's gap in that time.
+    POST "logs/list" since OPERATIONS: ListLogs(scope: String; search: LogSearch) -> (Vec<Log>, Option<LogGap>);
     /// Sends the lines of a log that the times, `grep`, `tail` and `follow` of a search select, and then an empty line.
     POST "logs/read" since OPERATIONS: ReadLog(id: String, replica: String; search: LogSearch) -> Streamed;
 }
@@ -35,7 +35,7 @@ peer_requests! {
 pub(crate) async fn list(
     services: &Services,
     ListLogs { scope, search }: ListLogs,
-) -> Result<(Vec<Log>, Option<String>)> {
+) -> Result<(Vec<Log>, Option<LogGap>)> {
     let (site, scope) = (&services.site, Scope(scope));
     excerpts::import_stored(services, false).await;
     if search.version == Some(PastVersion::Failed) {
@@ -82,7 +82,16 @@ pub(crate) async fn list(
             .elapsed()
             .is_ok_and(|age| age > time + EXPIRY_MARGIN)
     };
-    let gap = if time.is_zero() || site.config.kept_logs_bytes == 0 {
+    let since = search.since;
+    let has_damage = services
+        .logs
+        .access(move |store| store.has_damage(since))
+        .await?;
+    let gap = if has_damage {
+        Some(format!(
+            "a log on {node} is lost, because its description is damaged"
+        ))
+    } else if time.is_zero() || site.config.kept_logs_bytes == 0 {
         Some(format!("{node} keeps no logs of removed containers"))
     } else {
         let days = time.as_secs() / (24 * 60 * 60);
@@ -94,6 +103,7 @@ pub(crate) async fn list(
             .filter(|own| is_expired(*own))
             .map(message)
     };
+    let gap = gap.map(|message| LogGap::new(site.local.node, message, !has_damage));
     Ok((logs.collect(), gap))
 }
 

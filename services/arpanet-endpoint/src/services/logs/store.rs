@@ -95,6 +95,8 @@ pub(crate) struct LogStore {
     max_bytes: u64,
     /// `None` until the directory is read.
     logs: Mutex<Option<KeptLogs>>,
+    /// The descriptions that cannot be parsed, with the times of their files. Searches report them until they expire.
+    damaged: Mutex<BTreeMap<PathBuf, SystemTime>>,
     pub(super) searches: Semaphore,
     /// Each copy from an engine holds this for reading.
     pub(super) copies: Arc<RwLock<()>>,
@@ -155,6 +157,7 @@ impl LogStore {
             directory: site.config.state_dir.join(DIRECTORY),
             max_bytes: site.config.kept_logs_bytes,
             logs: Mutex::default(),
+            damaged: Mutex::default(),
             searches: Semaphore::new(SEARCHING_THREADS),
             copies: Arc::default(),
         });
@@ -209,15 +212,17 @@ impl LogStore {
             .iter()
             .filter(|path| path.extension() == Some("json".as_ref()))
         {
+            unused.remove(path);
             let Ok(mut kept) = serde_json::from_slice::<KeptLog>(&fs::read(path)?) else {
                 tracing::warn!(path = %path.display(), "deleting a kept log whose description is damaged");
+                let written_at = fs::metadata(path)?.modified()?;
+                self.damaged.lock().insert(path.clone(), written_at);
                 continue;
             };
             if kept.log.last.is_none() {
                 let cause = "the agent has stopped during its copy".to_owned();
                 kept.end(kept.kept_at, Some(Loss::Failure(cause)));
             }
-            unused.remove(path);
             for part in &kept.parts {
                 unused.remove(&self.part_path(&kept.log.id, part));
             }
@@ -227,6 +232,22 @@ impl LogStore {
             let _ = fs::remove_file(path);
         }
         Ok(logs)
+    }
+
+    /// Whether a log with a damaged description might have had lines after a time. Its service is unknown.
+    pub(super) fn has_damage(&self, since: Option<SystemTime>) -> bool {
+        self.damaged
+            .lock()
+            .values()
+            .any(|time| Some(*time) >= since)
+    }
+
+    /// Deletes the damaged descriptions up to a time.
+    pub(super) fn expire_damage(&self, until: Option<SystemTime>) {
+        let mut damaged = self.damaged.lock();
+        for (path, _) in damaged.extract_if(.., |_, time| Some(*time) <= until) {
+            let _ = fs::remove_file(path);
+        }
     }
 
     pub(super) fn get(&self, id: &str) -> Option<KeptLog> {

@@ -57,7 +57,7 @@ fn check(output: &str) -> Outcome<()> {
     }
 }
 
-/// Runs `zstdgrep` on all hosts at once. It fails if any file lacks a match, so only its output counts.
+/// Runs `zstdgrep` on all hosts at once. Its exit code is ignored, because that is 1 if any file lacks a match.
 fn search_files(hosts: &LabHosts, zstd: &Path) -> Outcome<String> {
     let script = &format!(
         "'{}' -h {MARK} {PARTS} || true",

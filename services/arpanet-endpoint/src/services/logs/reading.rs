@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use arpanet_core::deployment::{LogGap, LogSearch, PastVersion};
 use bytes::{Bytes, BytesMut};
@@ -13,11 +13,11 @@ use memchr::memrchr;
 
 use super::lines::{self, Blocks, Kind};
 use super::source::{Origin, Source, read_here};
-use super::{Log, Scope, excerpts, keeping};
+use super::{Log, LogStore, Scope, excerpts, keeping};
 use crate::error::{Error, Result};
 use crate::model::Capability;
 use crate::services::Services;
-use crate::transport::{Body, Engine, Streamed, peer_requests, response};
+use crate::transport::{Body, Engine, Site, Streamed, peer_requests, response};
 
 /// A search for exactly the kept days gets no warning.
 const EXPIRY_MARGIN: Duration = Duration::from_mins(1);
@@ -25,7 +25,7 @@ const EXPIRY_MARGIN: Duration = Duration::from_mins(1);
 const END: &[u8] = b"\n";
 
 peer_requests! {
-    /// Returns the logs of a project or a service that can have a line in the time of a search, and the node's gap in that time.
+    /// Returns the logs of a project or a service that overlap the period of a search. The gap explains which lines of that period the node lacks.
     POST "logs/list" since OPERATIONS: ListLogs(scope: String; search: LogSearch) -> (Vec<Log>, Option<LogGap>);
     /// Sends the lines of a log that the times, `grep`, `tail` and `follow` of a search select, and then an empty line.
     POST "logs/read" since OPERATIONS: ReadLog(id: String, replica: String; search: LogSearch) -> Streamed;
@@ -62,11 +62,13 @@ pub(crate) async fn list(
     );
     logs.retain(|log| scope.has(&log.service));
     let mut by_id = BTreeMap::from_iter(logs.into_iter().map(|log| (log.id.clone(), log)));
-    for mut kept in services
-        .logs
-        .access(move |store| store.list(|log| scope.has(&log.service)))
-        .await?
-    {
+    let since = search.since;
+    let read = move |store: &LogStore| {
+        let kept_logs = store.list(|log| scope.has(&log.service));
+        (kept_logs, store.has_damage(since))
+    };
+    let (kept_logs, has_damage) = services.logs.access(read).await?;
+    for mut kept in kept_logs {
         // A container that still exists can have run again. Its last name can lack the mark of its failure.
         if let Some(existing) = by_id.get(&kept.id) {
             (kept.last, kept.has_failed) = (None, kept.has_failed || existing.has_failed);
@@ -76,35 +78,29 @@ pub(crate) async fn list(
     let logs = by_id
         .into_values()
         .filter(|log| log.overlaps(search.since, search.until));
+    if has_damage {
+        let node = &site.local.name;
+        let message = format!("a log on {node} is lost, because its description is damaged");
+        let gap = LogGap::new(site.local.node, message, false);
+        return Ok((logs.collect(), Some(gap)));
+    }
+    Ok((logs.collect(), retention_gap(site, &search)))
+}
+
+/// Returns the expected gap of a search that reaches further back than this node keeps logs.
+fn retention_gap(site: &Site, search: &LogSearch) -> Option<LogGap> {
     let (node, time) = (&site.local.name, site.config.kept_logs_time);
-    let is_expired = |time_of_line: SystemTime| {
-        time_of_line
-            .elapsed()
-            .is_ok_and(|age| age > time + EXPIRY_MARGIN)
-    };
-    let since = search.since;
-    let has_damage = services
-        .logs
-        .access(move |store| store.has_damage(since))
-        .await?;
-    let gap = if has_damage {
-        Some(format!(
-            "a log on {node} is lost, because its description is damaged"
-        ))
-    } else if time.is_zero() || site.config.kept_logs_bytes == 0 {
-        Some(format!("{node} keeps no logs of removed containers"))
+    let message = if time.is_zero() || site.config.kept_logs_bytes == 0 {
+        format!("{node} keeps no logs of removed containers")
     } else {
+        let age = search.since.or(search.until)?.elapsed().ok()?;
+        if age <= time + EXPIRY_MARGIN {
+            return None;
+        }
         let days = time.as_secs() / (24 * 60 * 60);
-        let message =
-            |_| format!("{node} keeps the log of a removed container only for {days} days");
-        search
-            .since
-            .or(search.until)
-            .filter(|own| is_expired(*own))
-            .map(message)
+        format!("{node} keeps the log of a removed container only for {days} days")
     };
-    let gap = gap.map(|message| LogGap::new(site.local.node, message, !has_damage));
-    Ok((logs.collect(), gap))
+    Some(LogGap::new(site.local.node, message, true))
 }
 
 /// Handles [`ReadLog`].

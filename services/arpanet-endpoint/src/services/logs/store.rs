@@ -95,7 +95,7 @@ pub(crate) struct LogStore {
     max_bytes: u64,
     /// `None` until the directory is read.
     logs: Mutex<Option<KeptLogs>>,
-    /// The descriptions that cannot be parsed, with the times of their files. Searches report them until they expire.
+    /// The descriptions that cannot be parsed, with their modification times. Their files stay until they expire, so that searches report the loss also after a restart.
     damaged: Mutex<BTreeMap<PathBuf, SystemTime>>,
     pub(super) searches: Semaphore,
     /// Each copy from an engine holds this for reading.
@@ -234,7 +234,7 @@ impl LogStore {
         Ok(logs)
     }
 
-    /// Whether a log with a damaged description might have had lines after a time. Its service is unknown.
+    /// Whether a log with a damaged description might have had lines after a time. This holds for all services, because only that description names the service.
     pub(super) fn has_damage(&self, since: Option<SystemTime>) -> bool {
         self.damaged
             .lock()
@@ -242,7 +242,7 @@ impl LogStore {
             .any(|time| Some(*time) >= since)
     }
 
-    /// Deletes the damaged descriptions up to a time.
+    /// Deletes the damaged descriptions that were written up to a time.
     pub(super) fn expire_damage(&self, until: Option<SystemTime>) {
         let mut damaged = self.damaged.lock();
         for (path, _) in damaged.extract_if(.., |_, time| Some(*time) <= until) {

@@ -139,6 +139,12 @@ bench-costs *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench
     target/release/arpanet-bench costs {{ARGS}} target/release/arpanet2
 
+# Runs each command, route and view with 3, 30 and 300 projects. ARGS can be `--sizes 3,30`, `--rows TEXT` or `--page docs/performance.md`. Needs root, Pebble, Chromium, chromedriver, jq and micromamba.
+bench-projects *ARGS:
+    cargo build --release --bin arpanet2 --bin arpanet-bench
+    ARPANET_DOCKER=$(.ci/docker) ARPANET_CADDY=$(.ci/conda)/bin/caddy ARPANET_RESTIC=$(.ci/conda)/bin/restic \
+        target/release/arpanet-bench projects {{ARGS}} target/release/arpanet2
+
 # Compares the kernel's WireGuard with the agent's. Needs root and WireGuard in the kernel, or `--kernel`.
 bench-tunnels *ARGS:
     cargo build --release --bin arpanet2 --bin arpanet-bench

@@ -203,7 +203,7 @@ fn join(hosts: &LabHosts, host: u8) -> Outcome<()> {
     hosts.arpanet2(host, &line).map(drop)
 }
 
-fn find_agent(hosts: &LabHosts, host: u8) -> Outcome<i32> {
+pub(crate) fn find_agent(hosts: &LabHosts, host: u8) -> Outcome<i32> {
     let program = hosts.arpanet2.file_name().unwrap_or_default().display();
     let processes = hosts.processes(host, &[&format!("{program} agent ")])?;
     let pid = processes
@@ -213,7 +213,7 @@ fn find_agent(hosts: &LabHosts, host: u8) -> Outcome<i32> {
 }
 
 /// Returns 0 for a thread that has ended.
-fn read_field(path: PathBuf, name: &str) -> Outcome<f64> {
+pub(crate) fn read_field(path: PathBuf, name: &str) -> Outcome<f64> {
     let text = fs::read_to_string(path).unwrap_or_default();
     let value = text
         .lines()

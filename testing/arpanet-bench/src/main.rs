@@ -41,7 +41,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 
 use self::benchmark::Benchmark;
 use self::comparison::Row;
-use self::endpoint::{EndpointBenchmark, Part, growth, moves};
+use self::endpoint::{EndpointBenchmark, Part, growth, moves, projects};
 use self::failure::Outcome;
 use self::lab_hosts::LabHosts;
 use self::labs::{Labs, find_arpanet2, find_program, with_labs};
@@ -113,6 +113,8 @@ struct Args {
 enum Command {
     /// Measure idle costs, the memory of a large cluster, and the processor time of single events. Needs Docker
     Costs(costs::CostArgs),
+    /// Run each command, route and view with more and more projects. Needs ARPANET_DOCKER, ARPANET_CADDY and ARPANET_RESTIC
+    Projects(projects::ProjectArgs),
     /// Count failed lookups and measure TCP pauses while an agent restarts. Needs Docker
     Restarts(restarts::RestartArgs),
     /// Compare the kernel's WireGuard with the agent's. Needs WireGuard in the kernel, or --kernel
@@ -131,6 +133,7 @@ async fn main() {
 async fn run(args: Args) -> Result<()> {
     match args.command {
         Some(Command::Costs(args)) => costs::run(args).await,
+        Some(Command::Projects(args)) => projects::run(args).await,
         Some(Command::Restarts(args)) => restarts::run(args).await,
         Some(Command::Tunnels(args)) => tunnels::run(args).await,
         None => compare_systems(args).await,

@@ -12,6 +12,7 @@ mod images;
 mod load;
 mod logs;
 pub(crate) mod moves;
+pub(crate) mod projects;
 mod service;
 
 use std::path::{Path, PathBuf};

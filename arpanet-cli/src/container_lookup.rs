@@ -61,7 +61,7 @@ pub(crate) async fn request<T>(
 
 /// Returns the only node that has a container.
 pub(crate) async fn search(client: &NodeClient, name: &ContainerName) -> Result<NodeAddr> {
-    let list = client.cluster_containers().await?;
+    let list = client.find_containers(name).await?;
     select_node(&list, name, &NodeNames::fetch(client).await)
 }
 

@@ -14,7 +14,7 @@ use crate::cluster::traffic::{ClusterContainers, ContainerStatus};
 use crate::health::ContainerHealth;
 use crate::runtime::{Container, ContainerState, NetRequest};
 use crate::watch::{Change, Watch, WatchHub};
-use crate::{ContainerName, NodeAddr, Result, label};
+use crate::{ContainerName, ErrorKind, NodeAddr, Result, label};
 
 /// Time for which a list waits for the connection to a node that is not known to be down yet.
 const LIST_CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
@@ -41,6 +41,18 @@ impl Cluster {
     /// # Errors
     /// [`Unavailable`](crate::ErrorKind::Unavailable) while this node is not in a cluster. Errors of single nodes are in the result.
     pub async fn all_containers(&self) -> Result<ClusterContainers> {
+        self.list_on_all(None).await
+    }
+
+    /// Same as [`all_containers`](Self::all_containers), for those with one name. The nodes do not inspect their other containers.
+    ///
+    /// # Errors
+    /// Same as [`all_containers`](Self::all_containers).
+    pub async fn find_containers(&self, name: &ContainerName) -> Result<ClusterContainers> {
+        self.list_on_all(Some(name)).await
+    }
+
+    async fn list_on_all(&self, name: Option<&ContainerName>) -> Result<ClusterContainers> {
         let members = self.node().discovery.members().await?;
         let mut nodes: BTreeSet<NodeAddr> = members.iter().map(|member| member.node).collect();
         // A stopped node is only in the roster, and its containers can still run.
@@ -52,11 +64,9 @@ impl Cluster {
                 .holders()
                 .map(|holder| holder.node),
         );
-        let lists = nodes.into_iter().map(|node| async move {
-            let runtime = self.on(node);
-            let list = runtime.call_within::<Vec<_>>(Request::Statuses, LIST_CONNECT_TIMEOUT);
-            (node, list.await)
-        });
+        let lists = nodes
+            .into_iter()
+            .map(|node| async move { (node, self.list_on(node, name).await) });
         let mut all = ClusterContainers::default();
         for (node, list) in join_all(lists).await {
             match list {
@@ -65,6 +75,29 @@ impl Cluster {
             }
         }
         Ok(all)
+    }
+
+    async fn list_on(
+        &self,
+        node: NodeAddr,
+        name: Option<&ContainerName>,
+    ) -> Result<Vec<ContainerStatus>> {
+        let runtime = self.on(node);
+        if let Some(name) = name {
+            let request = Request::Status(name.clone());
+            let status = runtime.call_within::<ContainerStatus>(request, LIST_CONNECT_TIMEOUT);
+            match status.await {
+                Ok(found) if !found.container.spec.nets.is_empty() => return Ok(vec![found]),
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+                Err(error) if error.is_retryable() => return Err(error),
+                // Only the list shows whether arpanet2 manages a container without an address.
+                _ => {}
+            }
+        }
+        let list = runtime.call_within(Request::Statuses, LIST_CONNECT_TIMEOUT);
+        let mut list: Vec<ContainerStatus> = list.await?;
+        list.retain(|status| name.is_none_or(|name| status.container.name == *name));
+        Ok(list)
     }
 
     /// Returns the health of this node's running containers. Containers without checks are not included.

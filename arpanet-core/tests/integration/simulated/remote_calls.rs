@@ -110,6 +110,26 @@ async fn unknown_dead_and_stopped_nodes_are_reported() {
         assert!(errors[1].contains("is stopped"), "{errors:?}");
         world.settle().await;
     }
+    let name = "web".parse().unwrap();
+    let found = nodes[0].find_containers(&name).await.unwrap();
+    assert!(found.unreachable.keys().eq(&["0.2", "0.4"].map(addr)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_search_by_name_finds_the_containers_with_and_without_an_address() {
+    let (_world, nodes) = World::with_clusters(3).await;
+    let name: arpanet_core::ContainerName = "twin".parse().unwrap();
+    let plain = ContainerSpec::image("redis:1");
+    nodes[0].run(&web()).await.unwrap();
+    for (node, spec) in [(1, web()), (2, plain.clone())] {
+        nodes[node].run(&plain).await.unwrap();
+        let twin = spec.named(name.clone());
+        nodes[node].run(&twin).await.unwrap();
+    }
+    let found = nodes[0].find_containers(&name).await.unwrap();
+    let holders = Vec::from_iter(found.containers.iter().map(|status| status.node));
+    assert_eq!(holders, ["0.2", "0.3"].map(addr));
+    assert!(found.unreachable.is_empty());
 }
 
 #[tokio::test(start_paused = true)]

@@ -25,8 +25,21 @@ use crate::api::error::{ApiError, ApiResult};
 use crate::api::openapi::{Description, Input};
 use crate::api::responses::{Frames, Upgrade};
 
-pub(crate) async fn list_all(State(cluster): State<Cluster>) -> ApiResult<ClusterContainerList> {
-    Ok(Json(cluster.all_containers().await?.into()))
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+pub(crate) struct NameQuery {
+    /// Only the containers with this name.
+    name: Option<String>,
+}
+
+pub(crate) async fn list_all(
+    State(cluster): State<Cluster>,
+    Query(query): Query<NameQuery>,
+) -> ApiResult<ClusterContainerList> {
+    let list = match query.name {
+        Some(name) => cluster.find_containers(&name.parse()?).await?,
+        None => cluster.all_containers().await?,
+    };
+    Ok(Json(list.into()))
 }
 
 pub(crate) async fn list(Target(node): Target) -> ApiResult<Vec<ListedContainer>> {

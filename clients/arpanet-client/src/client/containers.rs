@@ -41,6 +41,12 @@ impl NodeClient {
         self.get("/v1/cluster/containers").await
     }
 
+    /// Same as [`cluster_containers`](Self::cluster_containers), for those with one name.
+    pub async fn find_containers(&self, name: &ContainerName) -> Result<ClusterContainerList> {
+        self.get(&format!("/v1/cluster/containers?name={name}"))
+            .await
+    }
+
     /// Returns a container.
     pub async fn container(&self, name: &ContainerName) -> Result<ListedContainer> {
         self.get(&self.path(&format!("/containers/{name}"))).await

@@ -60,6 +60,7 @@ forward! {
     apply_with(request: &ApplyRequest) -> Operation<ApplyEvent, Applied>;
     get(name: &str) -> Deployment;
     list() -> Vec<Deployment>;
+    list_project(project: &str) -> Vec<Deployment>;
     logs(name: &str, options: LogOptions) -> BoxStream<'static, Result<LogLine>>;
     search_logs(name: &str, search: &LogSearch) -> BoxStream<'static, Result<LogEvent>>;
     spec(name: &str, with_secrets: bool) -> ServiceSpec;
@@ -79,6 +80,7 @@ forward! {
     run_interactive(request: &CommandRequest, terminal: Option<(u16, u16)>) -> Exec;
     exec(name: &str, request: &ExecRequest) -> Exec;
     jobs() -> Vec<JobStatus>;
+    project_jobs(project: &str) -> Vec<JobStatus>;
     run_job(id: &str) -> Operation<LogLine, i32>;
     cancel(name: &str) -> Deployment;
     project_usage(project: &str) -> ProjectUsage;
@@ -88,5 +90,6 @@ forward! {
     remove_with(name: &str, request: RemovalRequest) -> ServiceRemoval;
     remove_project(project: &str, request: RemovalRequest) -> ServiceRemoval;
     volumes() -> Vec<VolumeStatus>;
+    project_volumes(project: &str) -> Vec<VolumeStatus>;
     remove_volume(name: &str) -> ();
 }

@@ -312,6 +312,14 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// Returns the jobs of all services with their last results, sorted by their ids. It calls no other node.
     async fn jobs(&self) -> Result<Vec<JobStatus>>;
 
+    /// Same as [`jobs`](Self::jobs), for the services of one project. An unknown project has none.
+    async fn project_jobs(&self, project: &str) -> Result<Vec<JobStatus>> {
+        let prefix = format!("{}/", ServiceSpec::project_name(project)?);
+        let mut all = self.jobs().await?;
+        all.retain(|job| job.service.starts_with(&prefix));
+        Ok(all)
+    }
+
     /// Runs the job `PROJECT/SERVICE/JOB` now. The result is its exit code, and counts as the job's last result.
     ///
     /// The run continues if the caller drops the operation. A second call after its end runs the job again.
@@ -392,6 +400,14 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the named volumes of all nodes with their sizes, sorted by name. That takes up to 5 s.
     async fn volumes(&self) -> Result<Vec<VolumeStatus>>;
+
+    /// Same as [`volumes`](Self::volumes), for those of one project. An unknown project has none.
+    async fn project_volumes(&self, project: &str) -> Result<Vec<VolumeStatus>> {
+        let project = Some(ServiceSpec::project_name(project)?);
+        let mut all = self.volumes().await?;
+        all.retain(|volume| volume.project == project);
+        Ok(all)
+    }
 
     /// Deletes a volume with its files. A second call does nothing.
     ///

@@ -349,12 +349,10 @@ pub(crate) async fn list_jobs(
     api: Api,
     Query(query): Query<ProjectQuery>,
 ) -> ApiResult<Vec<JobStatus>> {
-    let mut jobs = api.jobs().await?;
-    if let Some(project) = &query.project {
-        let prefix = format!("{}/", ServiceSpec::project_name(project)?);
-        jobs.retain(|job| job.service.starts_with(&prefix));
-    }
-    Ok(Json(jobs))
+    Ok(Json(match &query.project {
+        Some(project) => api.project_jobs(project).await?,
+        None => api.jobs().await?,
+    }))
 }
 
 /// The project, the service and the name of a job.
@@ -405,26 +403,14 @@ pub(crate) async fn upload_image(
     Ok(Json(api.upload_image_with(&request, archive).await?))
 }
 
-/// Returns the items of the query's project, or all without one.
-fn of_project<T>(
-    query: &ProjectQuery,
-    mut items: Vec<T>,
-    project_of: fn(&T) -> &Option<String>,
-) -> ApiResult<Vec<T>> {
-    let project = query
-        .project
-        .as_deref()
-        .map(ServiceSpec::project_name)
-        .transpose()?;
-    items.retain(|item| project.is_none() || *project_of(item) == project);
-    Ok(Json(items))
-}
-
 pub(crate) async fn list_images(
     api: Api,
     Query(query): Query<ProjectQuery>,
 ) -> ApiResult<Vec<ImageStatus>> {
-    of_project(&query, api.images().await?, |image| &image.project)
+    let project = query.project.as_deref().map(ServiceSpec::project_name);
+    let (project, mut images) = (project.transpose()?, api.images().await?);
+    images.retain(|image| project.is_none() || image.project == project);
+    Ok(Json(images))
 }
 
 pub(crate) async fn remove_image(api: Api, Query(query): Query<ImageQuery>) -> ApiResult<()> {
@@ -435,7 +421,10 @@ pub(crate) async fn list_volumes(
     api: Api,
     Query(query): Query<ProjectQuery>,
 ) -> ApiResult<Vec<VolumeStatus>> {
-    of_project(&query, api.volumes().await?, |volume| &volume.project)
+    Ok(Json(match &query.project {
+        Some(project) => api.project_volumes(project).await?,
+        None => api.volumes().await?,
+    }))
 }
 
 pub(crate) async fn remove_volume(api: Api, Path(name): Path<String>) -> ApiResult<()> {

@@ -117,6 +117,10 @@ impl Deployments for AgentDeployments {
         self.0.get(PATH).await
     }
 
+    async fn list_project(&self, project: &str) -> Result<Vec<Deployment>> {
+        self.0.get(&of_project(PATH, project)?).await
+    }
+
     async fn logs(
         &self,
         name: &str,
@@ -204,6 +208,10 @@ impl Deployments for AgentDeployments {
 
     async fn jobs(&self) -> Result<Vec<JobStatus>> {
         self.0.get("/v1/jobs").await
+    }
+
+    async fn project_jobs(&self, project: &str) -> Result<Vec<JobStatus>> {
+        self.0.get(&of_project("/v1/jobs", project)?).await
     }
 
     async fn run_job(&self, id: &str) -> Result<Operation<LogLine, i32>> {
@@ -303,8 +311,18 @@ impl Deployments for AgentDeployments {
         self.0.get("/v1/volumes").await
     }
 
+    async fn project_volumes(&self, project: &str) -> Result<Vec<VolumeStatus>> {
+        self.0.get(&of_project("/v1/volumes", project)?).await
+    }
+
     async fn remove_volume(&self, name: &str) -> Result<()> {
         let path = format!("/v1/volumes/{}", encode_segment(name));
         self.0.json(self.0.request(Method::DELETE, &path)).await
     }
+}
+
+/// Returns the path of a list that is limited to one project.
+fn of_project(path: &str, project: &str) -> Result<String> {
+    let project = ServiceSpec::project_name(project)?;
+    Ok(format!("{path}?project={}", encode_segment(&project)))
 }

@@ -109,7 +109,12 @@ impl Deployments for ServiceApi {
     }
 
     async fn list(&self) -> Result<Vec<Deployment>> {
-        Ok(state::list(&self.services()?.inventories))
+        Ok(state::list(&self.services()?.inventories, None))
+    }
+
+    async fn list_project(&self, project: &str) -> Result<Vec<Deployment>> {
+        let project = ServiceSpec::project_name(project)?;
+        Ok(state::list(&self.services()?.inventories, Some(&project)))
     }
 
     async fn logs(
@@ -181,7 +186,12 @@ impl Deployments for ServiceApi {
     }
 
     async fn jobs(&self) -> Result<Vec<JobStatus>> {
-        Ok(jobs::list(&*self.services()?))
+        Ok(jobs::list(&*self.services()?, ""))
+    }
+
+    async fn project_jobs(&self, project: &str) -> Result<Vec<JobStatus>> {
+        let prefix = format!("{}/", ServiceSpec::project_name(project)?);
+        Ok(jobs::list(&*self.services()?, &prefix))
     }
 
     async fn run_job(&self, id: &str) -> Result<Operation<LogLine, i32>> {
@@ -326,6 +336,11 @@ impl Deployments for ServiceApi {
         Ok(usage::volumes(&*self.services()?, None).await)
     }
 
+    async fn project_volumes(&self, project: &str) -> Result<Vec<VolumeStatus>> {
+        let project = ServiceSpec::project_name(project)?;
+        Ok(usage::volumes(&*self.services()?, Some(&project)).await)
+    }
+
     async fn remove_volume(&self, name: &str) -> Result<()> {
         let mount = format!("{name}:/data").parse::<Mount>();
         if !mount.is_ok_and(|mount| mount.is_volume()) {
@@ -334,7 +349,7 @@ impl Deployments for ServiceApi {
             return Err(invalid(message, hint));
         }
         let inventories = &self.services()?.inventories;
-        let mut all = state::volumes(inventories).into_iter();
+        let mut all = state::volumes(inventories, None).into_iter();
         if let Some(used) = all.find(|volume| volume.name == name && !volume.containers.is_empty())
         {
             let users = used.containers.join(", ");

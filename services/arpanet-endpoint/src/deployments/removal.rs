@@ -43,10 +43,10 @@ pub(super) async fn remove_project(
     request: RemovalRequest,
 ) -> Result<ServiceRemoval> {
     let (inventories, nodes) = (&services.inventories, services.site.nodes());
-    let listed = state::list(inventories).into_iter();
+    let listed = state::list(inventories, Some(&project)).into_iter();
     let listed = listed.map(|own| (ServiceId::from_name(&own.name), own.manager));
     let mut all = BTreeSet::new();
-    for (service, manager) in listed.filter(|(service, _)| service.project() == Some(&project)) {
+    for (service, manager) in listed {
         if manager == Manager::Compose {
             return Err(composed(&service));
         }
@@ -75,8 +75,7 @@ pub(super) async fn remove_project(
     }
     let mark = removal_mark(&project, "");
     inventories.store_intent(&mark, Intent::Remove).await?;
-    let remaining = state::volumes(inventories).into_iter();
-    let remaining = remaining.filter(|volume| volume.project.as_ref() == Some(&project));
+    let remaining = state::volumes(inventories, Some(&project)).into_iter();
     names.extend(remaining.map(|volume| volume.name));
     let failures = remove_volumes(&services, names, request, &mut report).await?;
     provisions::release_network(&services, &project).await;
@@ -115,7 +114,7 @@ async fn remove_volumes(
             };
             failures.insert(name.clone(), error);
         }
-        let (nodes, mut copies) = (services.site.nodes(), state::volumes(inventories));
+        let (nodes, mut copies) = (services.site.nodes(), state::volumes(inventories, None));
         copies.retain(|copy| copy.name == name);
         // Of several copies, only the operator knows which one can go.
         match &copies[..] {

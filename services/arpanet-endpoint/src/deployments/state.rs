@@ -39,7 +39,8 @@ pub(super) fn version(members: &[Member], desired: Option<&DesiredState>) -> Str
 
 pub(super) fn get(inventories: &Inventories, service: &ServiceId) -> Option<Deployment> {
     let name = service.to_string();
-    let found = (list(inventories).into_iter()).find(|deployment| deployment.name == name);
+    let all = service.project().map(|own| list(inventories, Some(own)));
+    let found = (all.into_iter().flatten()).find(|deployment| deployment.name == name);
     // A migration can precede the first deploy.
     found.or_else(|| {
         let mut absent = Deployment::absent(&name);
@@ -99,16 +100,25 @@ pub(super) fn projects(inventories: &Inventories) -> BTreeSet<String> {
     all
 }
 
-pub(super) fn list(inventories: &Inventories) -> Vec<Deployment> {
+/// Returns the services of one project, or of all.
+pub(super) fn list(inventories: &Inventories, project: Option<&str>) -> Vec<Deployment> {
     let (nodes, removals) = (inventories.site.nodes(), inventories.removals());
     let mut members = BTreeMap::<String, Vec<Member>>::new();
     for (node, known) in nodes.containers_with_nodes() {
-        if !removals.covers(known) {
+        let is_selected = project.is_none_or(|own| known.labels().get(labels::PROJECT) == own);
+        if is_selected && !removals.covers(known) {
             let of_service = members.entry(known.unit().to_string()).or_default();
             of_service.push(Member::lost(node.address, known));
         }
     }
-    let (mut commands, desired) = (commands(inventories), inventories.all_desired());
+    let (services, desired) = match project {
+        Some(name) => (inventories.services_of(name), inventories.project(name).0),
+        None => (
+            inventories.applications().services,
+            inventories.all_desired(),
+        ),
+    };
+    let mut commands = commands(inventories);
     let describe = |service: ApplicationService| {
         let mut deployment = Deployment::absent(&service.name);
         deployment.commands = commands.remove(&service.name).unwrap_or_default();
@@ -123,28 +133,31 @@ pub(super) fn list(inventories: &Inventories) -> Vec<Deployment> {
         (deployment.replicas).sort_by(|left, right| left.name.cmp(&right.name));
         deployment
     };
-    let services = inventories.applications().services.into_iter();
     services
+        .into_iter()
         .filter(|service| service.project.is_some())
         .map(describe)
         .collect()
 }
 
-pub(super) fn volumes(inventories: &Inventories) -> Vec<VolumeStatus> {
+/// Returns the named volumes of one project, or all.
+pub(super) fn volumes(inventories: &Inventories, project: Option<&str>) -> Vec<VolumeStatus> {
     let nodes = inventories.site.nodes();
     let transfers = inventories.transfers();
     let mut all = Vec::new();
     let (removals, removed) = (inventories.removals(), inventories.volume_removals());
     for node in nodes.iter() {
         for volume in node.volumes() {
-            let name = &volume.name;
+            let (name, owner) = (&volume.name, Labels(&volume.labels).get(labels::PROJECT));
+            if project.is_some_and(|project| project != owner) {
+                continue;
+            }
             let is_user = |known: &&ContainerSummary| {
                 known.has_data(DataKind::Volume, name) && !removals.covers(*known)
             };
             let users = node.containers().filter(is_user);
             let users = users.map(|known| known.name.to_string()).collect();
-            let project = Labels(&volume.labels).get(labels::PROJECT).to_owned();
-            let project = Some(project).filter(|name| !name.is_empty());
+            let project = Some(owner.to_owned()).filter(|name| !name.is_empty());
             let is_removed =
                 (removed.iter()).any(|own| own.node == node.address && own.name == *name);
             if !is_removed && !transfers.hides_volume(node.address, name) {

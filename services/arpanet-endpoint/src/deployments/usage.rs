@@ -41,8 +41,8 @@ pub(super) async fn measure_project(services: &Services, project: &str) -> Resul
 
 /// Returns the named volumes with their sizes: all, or those of one project.
 pub(super) async fn volumes(services: &Services, project: Option<&str>) -> Vec<VolumeStatus> {
-    let (mut all, nodes) = (state::volumes(&services.inventories), services.site.nodes());
-    all.retain(|volume| project.is_none() || volume.project.as_deref() == project);
+    let mut all = state::volumes(&services.inventories, project);
+    let nodes = services.site.nodes();
     let on_node = async |engine: &Engine| {
         let own = all.iter().filter(|volume| volume.node == engine.node);
         (

@@ -199,7 +199,11 @@ async fn usage_and_a_full_disk_name_the_sizes() {
         Vec::from_iter(project.images.iter().map(|own| (&*own.name, own.bytes))),
         [(image, 10 * MIB)]
     );
-    assert_eq!(api.list_project("blog").await.unwrap().len(), 1);
+    assert_eq!(api.project_volumes("Shop").await.unwrap(), project.volumes);
+    assert_eq!(api.project_volumes("blog").await.unwrap(), []);
+    let all = api.list().await.unwrap();
+    assert_eq!(api.list_project("blog").await.unwrap(), all[..1]);
+    assert_eq!(api.list_project("Shop").await.unwrap(), all[1..]);
 
     (0..3).for_each(|host| cluster.set_ailment(host, Ailment::DiskFull));
     for seconds in [0, 20] {

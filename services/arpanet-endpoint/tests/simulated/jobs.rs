@@ -131,6 +131,10 @@ async fn a_run_has_the_settings_of_the_running_revision_and_no_traffic() {
     };
     let cluster = start(version("1")).await;
     assert_eq!(cluster.job(2).await.next, Some(MIDNIGHT + HOUR));
+    for (project, count) in [("Shop", 1), ("sho", 0)] {
+        let jobs = cluster.api(2).project_jobs(project).await.unwrap();
+        assert_eq!(jobs.len(), count, "{project}");
+    }
     assert!(cluster.job_runs().is_empty());
     let count = |number: &str| {
         let runs = cluster.job_runs().into_iter();

@@ -170,7 +170,8 @@ async fn learn(services: &Services, desired: &DesiredState) -> Result<()> {
     ledger.define(site, &service, all).await
 }
 
-pub(super) fn list(services: &Services) -> Vec<JobStatus> {
+/// Returns the jobs whose ids begin with a prefix.
+pub(super) fn list(services: &Services, prefix: &str) -> Vec<JobStatus> {
     let (site, inventories) = (&services.site, &services.inventories);
     let (ledger, now) = (&inventories.jobs, inventories.jobs.now(site).as_secs());
     let describe = |id: String| {
@@ -183,5 +184,6 @@ pub(super) fn list(services: &Services) -> Vec<JobStatus> {
         };
         (desired.has_jobs()).then(|| ledger.record(&id).describe(&id, &known, now, obstacle))
     };
-    ledger.ids().into_iter().filter_map(describe).collect()
+    let ids = ledger.ids().into_iter().filter(|id| id.starts_with(prefix));
+    ids.filter_map(describe).collect()
 }

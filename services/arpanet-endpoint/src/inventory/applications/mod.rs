@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arpanet_core::Cluster;
-use arpanet_core::application::Applications;
+use arpanet_core::application::{ApplicationService, Applications};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use self::overview::summarize;
+use self::overview::{summarize, summarize_project};
 use super::discovered::Discovered;
 use super::snapshot::{ContainerSet, Presence, Snapshot, Source, live_restored};
 use super::{Inventories, records};
@@ -155,5 +155,10 @@ impl Inventories {
     /// Same as [`Cluster::applications`], without the moment that [`report`] takes after a change.
     pub(crate) fn applications(&self) -> Applications {
         summarize(&self.snapshot())
+    }
+
+    /// Returns the services of one project in [`applications`](Self::applications).
+    pub(crate) fn services_of(&self, project: &str) -> Vec<ApplicationService> {
+        summarize_project(&self.snapshot(), project)
     }
 }

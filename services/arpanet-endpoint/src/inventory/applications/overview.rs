@@ -3,19 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use arpanet_core::NodeAddr;
-use arpanet_core::application::{Applications, Cause, ServiceUrl, ServingState};
+use arpanet_core::application::{
+    ApplicationService, Applications, Cause, ServiceUrl, ServingState,
+};
 use arpanet_core::relocation::{FailoverObstacle, ProtectedContainer};
 
 use super::conflicts::{crowded_groups, duplicate_names, duplicate_paths, duplicate_volumes};
 use super::services::{self, Entry};
 use crate::docker::labels;
 use crate::inventory::desired::stand_in;
-use crate::inventory::snapshot::{Presence, Snapshot, Source};
+use crate::inventory::snapshot::{ContainerSet, Presence, Snapshot, Source};
 use crate::inventory::{lost_data, url_holders, vanished};
 use crate::model::backup::Schedule;
 use crate::model::{
     AnyContainer, Condition, ContainerSummary, DesiredStates, Difference, LostData, Place,
-    RunState, UrlClaim, Vanished, by_service, failed_deploys, rolled_back, url_table,
+    RunState, UrlClaim, Vanished, by_service, failed_deploys, merge_states, rolled_back, url_table,
 };
 
 const BACKUP_HINT: &str = "data does not fail over, so give it backups with the label `arpanet.backup=daily`, or accept that with `arpanet.failover=false`";
@@ -27,21 +29,15 @@ pub(super) fn summarize(snapshot: &Snapshot) -> Applications {
     }
     let mut entries = Vec::new();
     for (source, container) in selection.remaining {
-        let (node, name) = (source.node, &container.name);
-        let is_stopped = snapshot.removals.stops(container);
-        if !is_stopped {
-            describe_provisions(&mut applications, node, container);
+        if !snapshot.removals.stops(container) {
+            describe_provisions(&mut applications, source.node, container);
         }
-        let condition = match selection.hidden.contains(&(node, name.to_string())) {
-            true => Condition::new(ServingState::Hidden),
-            false if is_stopped => Condition::new(ServingState::Stopped),
-            false => snapshot.condition_of(source, container),
-        };
-        if condition.state == ServingState::Restarting && container.service().is_none() {
-            let names = applications.crash_loops.entry(node).or_default();
-            names.insert(name.to_string());
+        let entry = to_entry(snapshot, &selection.hidden, source, container);
+        if entry.condition.state == ServingState::Restarting && container.service().is_none() {
+            let names = applications.crash_loops.entry(source.node).or_default();
+            names.insert(container.name.to_string());
         }
-        entries.push(Entry::new(node, container, condition));
+        entries.push(entry);
     }
     applications.duplicates = selection.duplicates;
     applications.duplicates.extend(duplicate_volumes(snapshot));
@@ -55,28 +51,76 @@ pub(super) fn summarize(snapshot: &Snapshot) -> Applications {
     let mut gone = url_holders::current(&inventories, &desired);
     gone.extend(vanished.iter().map(|lost| &lost.container));
     applications.urls = describe_urls(&entries, &gone, &lost_data);
-    for vanished in vanished {
-        let cause = match vanished.is_given_up {
-            true => Cause::GivenUp,
-            false => Cause::Vanished,
-        };
-        let condition = Condition::caused(ServingState::Lost, cause);
-        entries.push(Entry::new(vanished.node, &vanished.container, condition));
-    }
+    entries.extend(vanished.into_iter().map(to_lost_entry));
     for lost in lost_data {
         let awaited = lost.describe(&inventories);
         if lost.was_in_use || awaited.has_container {
             applications.awaited_data.push(awaited);
         }
     }
-    let stand_ins = compare(snapshot, &desired, &mut entries);
+    applications.rolled_back = rolled_back(&desired);
+    applications.failed_deploys = failed_deploys(&desired);
+    applications.services = describe_services(snapshot, &desired, entries);
+    applications
+}
+
+/// Returns those services of [`summarize`] that belong to one project.
+pub(super) fn summarize_project(snapshot: &Snapshot, project: &str) -> Vec<ApplicationService> {
+    let is_own = |container: &ContainerSummary| container.labels().get(labels::PROJECT) == project;
+    let (selection, mut entries) = (snapshot.select(), Vec::new());
+    for (source, container) in selection.remaining {
+        if is_own(container) {
+            entries.push(to_entry(snapshot, &selection.hidden, source, container));
+        }
+    }
+    let inventories = Vec::from_iter(snapshot.members().map(|member| &*member.inventory));
+    let vanished = vanished::unsettled_in(&inventories).into_iter();
+    let vanished = vanished.filter(|lost| is_own(&lost.container));
+    entries.extend(vanished.map(to_lost_entry));
+    let states = inventories.iter().flat_map(|own| own.desired.values());
+    let desired = merge_states(states.filter(|state| state.project() == project));
+    let mut services = describe_services(snapshot, &desired, entries);
+    // A container can inherit the label from its image, and belong to no project.
+    services.retain(|service| service.project.as_deref() == Some(project));
+    services
+}
+
+fn to_entry<'a>(
+    snapshot: &Snapshot,
+    hidden: &ContainerSet,
+    source: &Source,
+    container: &'a ContainerSummary,
+) -> Entry<'a> {
+    let condition = match hidden.contains(&(source.node, container.name.to_string())) {
+        true => Condition::new(ServingState::Hidden),
+        false if snapshot.removals.stops(container) => Condition::new(ServingState::Stopped),
+        false => snapshot.condition_of(source, container),
+    };
+    Entry::new(source.node, container, condition)
+}
+
+fn to_lost_entry(vanished: &Vanished) -> Entry<'_> {
+    let cause = match vanished.is_given_up {
+        true => Cause::GivenUp,
+        false => Cause::Vanished,
+    };
+    let condition = Condition::caused(ServingState::Lost, cause);
+    Entry::new(vanished.node, &vanished.container, condition)
+}
+
+/// Describes the services of these containers and desired states, with their missing replicas.
+fn describe_services(
+    snapshot: &Snapshot,
+    desired: &DesiredStates,
+    mut entries: Vec<Entry<'_>>,
+) -> Vec<ApplicationService> {
+    let stand_ins = compare(snapshot, desired, &mut entries);
+    // The new binding shortens the lifetime of the entries to that of the stand-ins.
+    let mut entries: Vec<Entry<'_>> = entries;
     for (own, condition) in &stand_ins {
         entries.push(Entry::new(own.node, &own.container, condition.clone()));
     }
-    applications.rolled_back = rolled_back(&desired);
-    applications.failed_deploys = failed_deploys(&desired);
-    applications.services = services::describe(snapshot, &desired, entries);
-    applications
+    services::describe(snapshot, desired, entries)
 }
 
 /// A URL is paused if all its containers are `gone`, or wait for a restore.

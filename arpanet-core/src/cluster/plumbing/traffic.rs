@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::stream::{self, BoxStream};
+use tokio::sync::watch::Receiver;
 use tokio::time::timeout;
 
 use super::Plumbing;
@@ -139,5 +141,24 @@ impl Plumbing<'_> {
     pub fn set_applications_with(self, describe: impl FnOnce() -> Applications + Send + 'static) {
         let applications = LazyApplications::new(describe);
         self.0.parts.applications.send_replace(applications);
+    }
+
+    /// Returns a stream with an item after each later change of the applications, the members or the public ports.
+    ///
+    /// All changes between two reads give one item, and an item can come without a change.
+    #[must_use]
+    pub fn changes(self) -> BoxStream<'static, ()> {
+        let applications = self.0.parts.applications.subscribe();
+        let receivers = (applications, self.node().reconcile_count.subscribe());
+        let next = |(mut applications, mut reconciled): (Receiver<_>, Receiver<_>)| async move {
+            tokio::select! {
+                result = applications.changed() => result.ok()?,
+                result = reconciled.changed() => result.ok()?,
+            }
+            applications.mark_unchanged();
+            reconciled.mark_unchanged();
+            Some(((), (applications, reconciled)))
+        };
+        Box::pin(stream::unfold(receivers, next))
     }
 }

@@ -1,5 +1,7 @@
 //! A certificate with its key, and when it must be renewed. Times are seconds since 1970. Without I/O.
 
+use std::sync::Arc;
+
 use arpanet_client::https::{CertificateStatus, Validity};
 use arpanet_core::Result;
 use arpanet_util::http::tls_provider;
@@ -26,10 +28,10 @@ pub(crate) struct Certificate {
     pub(crate) not_after: u64,
     /// In PEM.
     #[debug(skip)]
-    pub(crate) chain: String,
+    pub(crate) chain: Arc<str>,
     /// In PEM.
     #[debug(skip)]
-    pub(crate) key: String,
+    pub(crate) key: Arc<str>,
     /// The directory from which the cluster has ordered it. `None` if a user has added it.
     pub(crate) issuer: Option<String>,
     /// The cause for which Caddy has refused it. The cluster stores that under a [key of its own](crate::state::REFUSALS).
@@ -146,8 +148,8 @@ impl Certificate {
             names,
             not_before,
             not_after,
-            chain,
-            key: to_pem(label, key.secret_der()),
+            chain: chain.into(),
+            key: to_pem(label, key.secret_der()).into(),
             issuer: issuer.map(str::to_owned),
             refusal: None,
         })

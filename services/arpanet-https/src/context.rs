@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use arpanet_core::application::Applications;
 use arpanet_core::conventions::PROXY_SERVICE;
@@ -12,13 +12,8 @@ use arpanet_core::{Cluster, ContainerName, Deployments, NodeAddr, Result};
 use arpanet_secrets::Secrets;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
 
-use crate::state::State;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The applications of a large cluster are costly to compute, so the other nodes read them less often than the leader.
-const IDLE_INTERVAL: Duration = Duration::from_secs(3);
+use crate::state::{PREFIX, State};
 
 /// The calls with which a node runs the proxy.
 pub trait Services: fmt::Debug + Send + Sync {
@@ -46,8 +41,8 @@ pub(crate) struct Context {
     pub(crate) cluster: Cluster,
     pub(crate) secrets: Arc<Secrets>,
     pub(crate) services: Box<dyn Services>,
-    /// The state, and the [number of changes](Secrets::changes) that it includes.
-    cache: Mutex<Option<(u64, Arc<State>)>>,
+    /// The [number of changes](Secrets::changes) that the state includes, and the state.
+    cache: Mutex<(Option<u64>, Arc<State>)>,
     was_leader: Mutex<bool>,
 }
 
@@ -87,13 +82,15 @@ impl Context {
     }
 
     pub(crate) fn state(&self) -> Arc<State> {
-        let (changes, mut cache) = (self.secrets.changes(), self.cache.lock());
-        cache.take_if(|(known, _)| *known != changes);
-        Arc::clone(
-            &cache
-                .get_or_insert_with(|| (changes, Arc::new(State::read(&self.secrets))))
-                .1,
-        )
+        let (known, state) = &mut *self.cache.lock();
+        if *known != Some(self.secrets.changes()) {
+            let (changes, values) = self.secrets.changed_since(PREFIX, *known);
+            *known = Some(changes);
+            if !values.is_empty() {
+                Arc::make_mut(state).update(values);
+            }
+        }
+        Arc::clone(state)
     }
 
     /// Returns `None` until the cluster has had a URL, and while this node can lack some.
@@ -114,29 +111,9 @@ impl Context {
         })
     }
 
-    /// Returns a view after a pause.
-    pub(crate) async fn next_view(&self) -> View {
-        loop {
-            if let Some(view) = self.next_view_unless(|| false).await {
-                return view;
-            }
-        }
-    }
-
-    /// Same as one attempt of [`next_view`](Self::next_view), and returns `None` as soon as a condition holds.
-    pub(crate) async fn next_view_unless(&self, is_interrupted: impl Fn() -> bool) -> Option<View> {
-        let (since, changes) = (Instant::now(), self.secrets.changes());
-        loop {
-            sleep(POLL_INTERVAL).await;
-            if is_interrupted() {
-                return None;
-            } else if *self.was_leader.lock()
-                || since.elapsed() >= IDLE_INTERVAL
-                || changes != self.secrets.changes()
-            {
-                return self.view();
-            }
-        }
+    /// Whether this node was the leader in its last view.
+    pub(crate) fn was_leader(&self) -> bool {
+        *self.was_leader.lock()
     }
 
     /// Returns the running replicas of the proxy on this node, also those that get no traffic.

@@ -98,12 +98,7 @@ impl Https {
     /// # Errors
     /// [`ErrorKind::Conflict`] if a replica cannot load its configuration.
     pub async fn wait_for_routes(&self, urls: &BTreeSet<String>) -> Result<()> {
-        let selected = || {
-            let mut all = self.status().urls;
-            all.retain(|url| urls.contains(&url.route.url));
-            all
-        };
-        self.loads.wait(&self.context, selected).await
+        self.loads.wait(&self.context, urls).await
     }
 
     /// Changes settings, and returns all. Caddy and lego try their settings first, and a running proxy gets a new image. A second call changes nothing.

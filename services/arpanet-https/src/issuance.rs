@@ -11,6 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::acme::{AccountKey, Issuer};
 use crate::certificate::fingerprint;
+use crate::changes::{Changes, MAX_PAUSE};
 use crate::context::{Context, View};
 use crate::order::Orders;
 use crate::proxy;
@@ -20,6 +21,8 @@ use crate::wildcards::{Arrivals, is_wildcard, name_to_order};
 const DAY: u64 = 24 * 60 * 60;
 /// The time for which the cluster keeps expired certificates and unused directives, in seconds.
 const RETENTION: u64 = 30 * DAY;
+/// The pause while a name needs an order, whose turn or retry depends on the time.
+const BUSY_PAUSE: Duration = Duration::from_secs(1);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// Runs until it is cancelled. Each host name has a task of its own, so that a wrong one delays no other.
@@ -30,9 +33,12 @@ pub(crate) async fn run(context: Arc<Context>) {
     );
     let mut tasks = BTreeMap::<String, AbortOnDropHandle<()>>::new();
     let (mut issuer, mut cleaned) = (None::<Arc<Issuer>>, Instant::now());
+    let (mut changes, mut pause) = (Changes::new(&context), MAX_PAUSE);
     loop {
-        let view = context.next_view().await;
+        let view = changes.next_view(pause).await;
         let (state, node, now) = (&view.state, context.cluster.local_node(), now());
+        let until_deadline = state.next_deadline(now).map(|time| time - now);
+        pause = until_deadline.map_or(MAX_PAUSE, |it| MAX_PAUSE.min(Duration::from_secs(it)));
         let Some(key) = state
             .account_key
             .as_deref()
@@ -70,7 +76,11 @@ pub(crate) async fn run(context: Arc<Context>) {
                     .unwrap_or_default()
                     .is_turn_of(node, &view.live_nodes, now)
             };
-            let is_order = match state.needs_order(host, now) {
+            let needs_order = state.needs_order(host, now);
+            if needs_order || needs_advice {
+                pause = BUSY_PAUSE;
+            }
+            let is_order = match needs_order {
                 _ if tasks.contains_key(host) => continue,
                 true if !must_wait && is_turn() => true,
                 false if needs_advice => false,

@@ -6,6 +6,7 @@
 mod acme;
 mod caddy;
 mod certificate;
+mod changes;
 mod command;
 mod context;
 mod error;

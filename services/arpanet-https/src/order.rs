@@ -174,8 +174,9 @@ impl Orders {
     async fn store(&self, host: &str, certificate: &Certificate) -> Result<()> {
         tracing::info!(host, "received a certificate");
         let secrets = &self.context.secrets;
-        let issued = secrets.put(&format!("{ISSUED}{host}"), certificate).await;
-        let cleared = secrets.delete(&format!("{ATTEMPTS}{host}")).await;
+        let [issued, attempts] = [ISSUED, ATTEMPTS].map(|prefix| format!("{prefix}{host}"));
+        let (issued, cleared) =
+            tokio::join!(biased; secrets.put(&issued, certificate), secrets.delete(&attempts));
         // An issuer with a wrong clock must not cause a flood of orders.
         if self.context.state().needs_order(host, now()) {
             sleep(FLOOD_PAUSE).await;

@@ -14,6 +14,7 @@ use arpanet_core::{Error, ErrorKind, NodeAddr, Result, label};
 use tokio::time::{Instant, sleep};
 
 use crate::caddy;
+use crate::changes::{Changes, MAX_PAUSE};
 use crate::context::{Context, View};
 use crate::settings;
 use crate::state::{ERRORS, EXPECTED_SINCE, SERVICE_ERROR, now};
@@ -25,6 +26,8 @@ const EXPECTATION_SECONDS: u64 = 30;
 const SETTLING_TIME: Duration = Duration::from_secs(2);
 /// A move closes the WebSockets of a replica, so it waits until the nodes have been stable for longer.
 const MOVE_SETTLING_TIME: Duration = Duration::from_secs(60);
+/// The pause between two views while the next change depends on the time.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_PAUSE: Duration = Duration::from_secs(20);
 const READY_TIMEOUT: Duration = Duration::from_secs(45);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -163,14 +166,21 @@ fn next_change(view: &View, free_nodes: &[NodeAddr], now: u64) -> Option<Change>
 /// Keeps the proxy as the URLs need it, on the first live node. Runs until it is cancelled.
 pub(crate) async fn run(context: Arc<Context>) {
     let mut pending = None::<(Change, Instant)>;
+    let (mut changes, mut pause) = (Changes::new(&context), MAX_PAUSE);
     loop {
-        let view = context.next_view().await;
+        let view = changes.next_view(pause).await;
         let mut free_nodes = view.live_nodes.clone();
         free_nodes.retain(|node| {
             !context.cluster.is_drained(*node)
                 && !view.applications.engine_faults.contains_key(node)
         });
         let change = next_change(&view, &free_nodes, now()).filter(|_| view.is_leader);
+        let is_unused = view.applications.urls.is_empty() && service(&view.applications).is_some();
+        pause = if change.is_some() || is_unused {
+            POLL_INTERVAL
+        } else {
+            MAX_PAUSE
+        };
         pending.take_if(|(earlier, _)| Some(&*earlier) != change.as_ref());
         let error_key = format!("{ERRORS}{SERVICE_ERROR}");
         let Some(change) = change else {

@@ -21,7 +21,7 @@ const CONCURRENT_LOOKUPS: usize = 32;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A firewall can keep nodes from reaching each other's public ports, so the wait for them ends.
 const PORT_TIMEOUT: Duration = Duration::from_secs(10);
-const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) struct Reachability {

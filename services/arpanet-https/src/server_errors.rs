@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use crate::changes::Changes;
 use crate::context::Context;
 use crate::state::FAILING_URLS;
 
@@ -15,13 +16,14 @@ const INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) async fn run(context: Arc<Context>) {
     let node = context.cluster.local_node().to_string();
     let key = format!("{FAILING_URLS}{node}");
+    let mut changes = Changes::new(&context);
+    let is_needed =
+        || context.state().failing_urls.contains_key(&node) || !context.local_replicas().is_empty();
     loop {
+        changes.wait_until(INTERVAL, is_needed).await;
         sleep(INTERVAL).await;
         let state = context.state();
         let published = state.failing_urls.get(&node);
-        if published.is_none() && context.local_replicas().is_empty() {
-            continue;
-        }
         let Ok(urls) = context.services.failing_urls().await else {
             continue;
         };

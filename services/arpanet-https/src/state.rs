@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use arpanet_client::https::{HttpsError, HttpsSettings};
-use arpanet_secrets::Secrets;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -15,6 +15,8 @@ use crate::schedule::Attempts;
 use crate::settings::{self, DnsSettings};
 use crate::wildcards;
 
+/// The start of all keys.
+pub(crate) const PREFIX: &str = "https/";
 pub(crate) const SETTINGS: &str = "https/settings";
 /// The DNS provider has a key of its own, because a node of 0.1.6 drops unknown fields when it changes the settings.
 pub(crate) const DNS: &str = "https/dns";
@@ -79,7 +81,7 @@ impl<'a> Directives<'a> {
 }
 
 /// All values at one moment.
-#[derive(derive_more::Debug, Default)]
+#[derive(derive_more::Debug, Clone, Default)]
 pub(crate) struct State {
     pub(crate) settings: HttpsSettings,
     pub(crate) dns: DnsSettings,
@@ -98,30 +100,58 @@ pub(crate) struct State {
     pub(crate) failing_urls: BTreeMap<String, BTreeSet<String>>,
 }
 
+/// Returns `None` for a deleted value, and for one of another type.
+fn parse<T: DeserializeOwned>(value: &RawValue) -> Option<T> {
+    serde_json::from_str::<Option<T>>(value.get()).ok()?
+}
+
+fn set<T>(values: &mut BTreeMap<String, T>, name: &str, value: Option<T>) {
+    match value {
+        Some(value) => values.insert(name.to_owned(), value),
+        None => values.remove(name),
+    };
+}
+
 impl State {
-    pub(crate) fn read(secrets: &Secrets) -> Self {
-        let refusals = secrets.list::<String>(REFUSALS);
-        let certificates = |prefix| {
-            let mut all = secrets.list::<Certificate>(prefix);
-            for certificate in all.values_mut().filter(|_| !refusals.is_empty()) {
-                certificate.refusal = refusals.get(&fingerprint(&certificate.chain)).cloned();
+    /// Applies the new values of some secrets.
+    pub(crate) fn update(&mut self, values: Vec<(String, Arc<RawValue>)>) {
+        let had_refusals = !self.refusals.is_empty();
+        for (key, value) in values {
+            let end_of_prefix = key.match_indices('/').nth(1).map(|(index, _)| index + 1);
+            let (prefix, name) = key.split_at(end_of_prefix.unwrap_or(key.len()));
+            match prefix {
+                SETTINGS => self.settings = parse(&value).unwrap_or_default(),
+                DNS => self.dns = parse(&value).unwrap_or_default(),
+                ACCOUNT_KEY => self.account_key = parse(&value),
+                EXPECTED_SINCE => self.expected_since = parse(&value),
+                ISSUED => set(&mut self.issued, name, parse(&value)),
+                ATTEMPTS => set(&mut self.attempts, name, parse(&value)),
+                ADVICE => set(&mut self.advice, name, parse(&value)),
+                OWN => set(&mut self.own, name, parse(&value)),
+                REFUSALS => set(&mut self.refusals, name, parse(&value)),
+                ERRORS => set(&mut self.errors, name, parse(&value)),
+                FAILING_URLS => set(&mut self.failing_urls, name, parse(&value)),
+                DIRECTIVES => {
+                    let exists = value.get() != RawValue::NULL.get();
+                    set(&mut self.directives, name, exists.then_some(value));
+                }
+                _ => {}
             }
-            all
-        };
-        Self {
-            settings: secrets.get(SETTINGS).unwrap_or_default(),
-            dns: secrets.get(DNS).unwrap_or_default(),
-            account_key: secrets.get(ACCOUNT_KEY),
-            expected_since: secrets.get(EXPECTED_SINCE),
-            issued: certificates(ISSUED),
-            attempts: secrets.list(ATTEMPTS),
-            advice: secrets.list(ADVICE),
-            own: certificates(OWN),
-            refusals,
-            directives: secrets.list_shared(DIRECTIVES),
-            errors: secrets.list(ERRORS),
-            failing_urls: secrets.list(FAILING_URLS),
         }
+        if had_refusals || !self.refusals.is_empty() {
+            for certificate in self.own.values_mut().chain(self.issued.values_mut()) {
+                certificate.refusal = self.refusals.get(&fingerprint(&certificate.chain)).cloned();
+            }
+        }
+    }
+
+    /// Returns the next time at which a certificate becomes due for its renewal, or for a new advice.
+    pub(crate) fn next_deadline(&self, now: u64) -> Option<u64> {
+        let ends = self.own.values().map(|it| it.not_after.saturating_add(1));
+        let renewals = self.issued.values().map(Certificate::renewal_time);
+        let advised = (self.advice.values()).flat_map(|it| [it.renewal_time, Some(it.next_check)]);
+        let times = ends.chain(renewals).chain(advised.flatten());
+        times.filter(|time| *time > now).min()
     }
 
     /// Iterates over the added certificates, and then over the issued ones.
@@ -215,6 +245,25 @@ mod tests {
         }
         state.settings.issuer = Some("https://ca.test/".to_owned());
         assert!(state.needs_order(HOST, 0) && state.certificate(HOST, 0).is_some());
+    }
+
+    #[test]
+    fn an_update_changes_only_its_keys_and_the_refusals_of_certificates() {
+        let (mut state, own) = (with_issued(), certificate(&["b.test"], [0, 70], None));
+        let update = |state: &mut State, key: String, value: Value| {
+            let value = serde_json::value::to_raw_value(&value).unwrap();
+            state.update(vec![(key, value.into())]);
+            [HOST, "b.test"].map(|host| state.certificate(host, 0).is_some())
+        };
+        let refusal = format!("{REFUSALS}{}", fingerprint(&own.chain));
+        let (own_key, own) = (format!("{OWN}b.test"), serde_json::to_value(own).unwrap());
+        update(&mut state, refusal.clone(), "cause".into());
+        assert_eq!(update(&mut state, own_key, own), [true, false]);
+        assert_eq!(update(&mut state, refusal, Value::Null), [true, true]);
+        let deadlines = [0, 60, 71].map(|day| state.next_deadline(day * DAY));
+        assert_eq!(deadlines, [Some(60 * DAY), Some(70 * DAY + 1), None]);
+        let issued_key = format!("{ISSUED}{HOST}");
+        assert_eq!(update(&mut state, issued_key, Value::Null), [false, true]);
     }
 
     #[test]

@@ -34,6 +34,23 @@ fn describe_refusal(certificate: &Certificate) -> Option<HttpsError> {
     Some(HttpsError::new(message, refusal_hint(certificate)))
 }
 
+/// Iterates over the URLs that wait for their first certificate, and whose order has not failed.
+pub(crate) fn awaiting_certificates<'a>(
+    state: &'a State,
+    urls: &'a [ServiceUrl],
+    now: u64,
+) -> impl Iterator<Item = &'a ServiceUrl> {
+    let secure = urls.iter().filter(|url| url.is_secure());
+    let hosts = BTreeSet::from_iter(secure.clone().map(|url| url.host.as_str()));
+    secure.filter(move |url| {
+        let attempts = || (state.attempts).get(&name_to_order(state, &hosts, &url.host, now));
+        state.certificate(&url.host, now).is_none()
+            && state.needs_order(&url.host, now)
+            && (state.dns.provider.is_some() || !is_wildcard(&url.host))
+            && attempts().is_none_or(|it| it.error.is_none())
+    })
+}
+
 pub(crate) fn describe(
     state: &State,
     urls: &[ServiceUrl],

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use arpanet_core::NodeAddr;
-use arpanet_util::file::{create_dir_durably, remove_temporary_files, replace_file_durably};
+use arpanet_util::file::{create_dir_durably, remove_temporary_files, replace_file};
 use arpanet_util::input::{self, MAX_STATE_BYTES};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -49,11 +49,13 @@ pub(crate) fn read_all(directory: &Path) -> io::Result<Vec<Entry>> {
     Ok(entries)
 }
 
+/// Writes an entry, which survives a power cut after the next [`sync`].
 pub(crate) fn write(directory: &Path, entry: &Entry) -> io::Result<()> {
     create_dir_durably(directory, 0o700)?;
-    replace_file_durably(
-        &path_of(directory, &entry.key),
-        &serde_json::to_vec(entry)?,
-        0o600,
-    )
+    let path = path_of(directory, &entry.key);
+    replace_file(&path, &serde_json::to_vec(entry)?, 0o600)
+}
+
+pub(crate) fn sync(directory: &Path) -> io::Result<()> {
+    fs::File::open(directory)?.sync_all()
 }

@@ -9,5 +9,6 @@
 mod exchange;
 mod files;
 mod secrets;
+mod table;
 
 pub use self::secrets::{LiveNodes, Secrets};

@@ -1,6 +1,6 @@
 //! The HTTP client of one order. `instant-acme` drops the header `Retry-After` of an error, so this client keeps it.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arpanet_client::https::HttpsSettings;
@@ -22,33 +22,46 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
+/// The connections to an issuer and the root certificates. Concurrent orders share them, and they end with the last one.
+#[derive(Debug, Default)]
+pub(super) struct Pool(tokio::sync::Mutex<Weak<reqwest::Client>>);
+
+impl Pool {
+    /// Returns a client that trusts the root certificates of the host and of the settings.
+    pub(super) async fn client(&self, settings: &HttpsSettings) -> Result<Client> {
+        let mut shared = self.0.lock().await;
+        let http = match shared.upgrade() {
+            Some(http) => http,
+            None => Arc::new(build(settings).await?),
+        };
+        *shared = Arc::downgrade(&http);
+        let retry_after = Arc::default();
+        Ok(Client { http, retry_after })
+    }
+}
+
+async fn build(settings: &HttpsSettings) -> Result<reqwest::Client> {
+    let roots = match &settings.issuer_root {
+        Some(pem) => read_chain(pem, "the issuer's root")?.1,
+        None => Vec::new(),
+    };
+    let builder = run_blocking(|| Ok(client_builder(roots))).await?;
+    let http = builder
+        .timeout(REQUEST_TIMEOUT)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .build();
+    http.map_err(|source| {
+        Error::new(ErrorKind::Internal, "could not create an HTTP client").with_source(source)
+    })
+}
+
 #[derive(Debug, Clone)]
 pub(super) struct Client {
-    http: reqwest::Client,
+    http: Arc<reqwest::Client>,
     retry_after: Arc<Mutex<Option<u64>>>,
 }
 
 impl Client {
-    /// Creates a client that trusts the root certificates of the host and of the settings.
-    pub(super) async fn new(settings: &HttpsSettings) -> Result<Self> {
-        let roots = match &settings.issuer_root {
-            Some(pem) => read_chain(pem, "the issuer's root")?.1,
-            None => Vec::new(),
-        };
-        let builder = run_blocking(|| Ok(client_builder(roots))).await?;
-        let http = builder
-            .timeout(REQUEST_TIMEOUT)
-            .connect_timeout(CONNECT_TIMEOUT)
-            .build();
-        Ok(Self {
-            http: http.map_err(|source| {
-                Error::new(ErrorKind::Internal, "could not create an HTTP client")
-                    .with_source(source)
-            })?,
-            retry_after: Arc::default(),
-        })
-    }
-
     /// Returns the time that the issuer's last error has requested for a retry, in seconds since 1970.
     pub(super) fn retry_after(&self) -> Option<u64> {
         *self.retry_after.lock()

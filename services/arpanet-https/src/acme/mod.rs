@@ -21,13 +21,15 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 
-use self::client::Client;
+use self::client::{Client, Pool};
 use crate::certificate::{Certificate, read_chain, to_pem};
 use crate::schedule::{Failure, ORDER_SECONDS};
 use crate::settings;
 use crate::state::{Advice, now};
 
+/// An issuer in the same network needs milliseconds for a step. The `Retry-After` of an issuer has priority.
 const POLLING: RetryPolicy = RetryPolicy::new()
+    .initial_delay(Duration::from_millis(30))
     .backoff(1.3)
     .timeout(Duration::from_secs(ORDER_SECONDS));
 const HOUR: u64 = 60 * 60;
@@ -74,6 +76,7 @@ pub(crate) struct Issuer {
     key: AccountKey,
     /// The account's URL, once this node has registered or found it.
     account_url: Mutex<Option<String>>,
+    pool: Pool,
 }
 
 impl Issuer {
@@ -83,6 +86,7 @@ impl Issuer {
             settings,
             key,
             account_url,
+            pool: Pool::default(),
         }
     }
 
@@ -97,7 +101,9 @@ impl Issuer {
         earlier: Option<&Certificate>,
     ) -> Result<Certificate, Failure> {
         let directory = settings::issuer(&self.settings);
-        let client = Client::new(&self.settings)
+        let client = self
+            .pool
+            .client(&self.settings)
             .await
             .map_err(|error| failure::of_client(&error))?;
         let earlier = earlier.filter(|it| it.issuer.as_deref() == Some(directory));
@@ -124,7 +130,7 @@ impl Issuer {
     pub(crate) async fn advice(&self, certificate: &Certificate) -> Advice {
         let answer = async {
             let account = self
-                .account(&Client::new(&self.settings).await.ok()?)
+                .account(&self.pool.client(&self.settings).await.ok()?)
                 .await
                 .ok()?;
             account.renewal_info(&identifier(certificate)?).await.ok()

@@ -18,6 +18,7 @@ use tokio::time::sleep;
 
 use super::log::{self, FILE, FULL_FILE_PREFIX, FULL_FILES};
 use super::shared_memory::SharedMemory;
+use crate::changes::Changes;
 use crate::context::Context;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -26,7 +27,12 @@ const BATCH_BYTES: usize = 256 << 10;
 /// Runs until it is cancelled.
 pub(crate) async fn run(context: Arc<Context>) {
     let (mut directories, mut was_failing) = (BTreeMap::new(), false);
+    let mut changes = Changes::new(&context);
     loop {
+        if directories.is_empty() {
+            let has_replica = || !context.local_replicas().is_empty();
+            changes.wait_until(INTERVAL, has_replica).await;
+        }
         let mut failure = None;
         for name in context.local_replicas() {
             if let Entry::Vacant(entry) = directories.entry(name) {

@@ -96,7 +96,8 @@ pub(super) fn with_certificates(
         ("https", server(state, urls, true)),
     ];
     let http = Http {
-        shutdown_delay: "1s",
+        // The next reload lasts this long. Without URLs, the server has no clients that it must ask to leave.
+        shutdown_delay: if urls.is_empty() { "100ms" } else { "1s" },
         servers: servers.into(),
     };
     let mut config = Config {

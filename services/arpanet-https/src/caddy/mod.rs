@@ -5,6 +5,7 @@ pub(crate) mod collector;
 pub(crate) mod config;
 pub(crate) mod directives;
 mod forwarding;
+mod input;
 mod listeners;
 mod log;
 mod named_route;

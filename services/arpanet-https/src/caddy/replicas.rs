@@ -1,10 +1,11 @@
 //! Gives the replicas on this node their configuration.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arpanet_client::https::{HttpsError, UrlStatus};
+use arpanet_client::https::HttpsError;
 use arpanet_core::application::ServingState;
 use arpanet_core::blocking::run_blocking;
 use arpanet_core::overlay::NetNamespace;
@@ -17,15 +18,23 @@ use serde_json::Value;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{ADMIN_ADDRESS, config, error_of, listeners, refused_certificate};
+use super::input::Input;
+use super::{ADMIN_ADDRESS, error_of, listeners, refused_certificate};
 use crate::certificate::fingerprint;
+use crate::changes::{Changes, MAX_PAUSE};
 use crate::context::{Context, View};
 use crate::state::{ERRORS, REFUSALS, now};
+use crate::status::awaiting_certificates;
 use crate::{command, proxy};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The least time between two passes that no command has requested.
+const PASS_INTERVAL: Duration = Duration::from_millis(200);
+/// The least time between two checks for a new replica or a new certificate.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// No event shows that a certificate has expired, or that a replica has restarted under the same address.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The time for which new URLs and certificates wait for further certificates. Each reload takes a second, and parses all routes.
+const BATCH_TIME: Duration = Duration::from_secs(5);
 const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// A new Caddy refuses commands for a moment. A failure is reported after this time, and then retried slowly.
 const FAILURE_TIME: Duration = Duration::from_secs(10);
@@ -45,27 +54,27 @@ pub(crate) struct LoadRequests {
 }
 
 impl LoadRequests {
-    /// See [`Https::wait_for_routes`](crate::Https::wait_for_routes). `urls` returns the present state of the changed URLs.
-    pub(crate) async fn wait(
-        &self,
-        context: &Context,
-        urls: impl Fn() -> Vec<UrlStatus>,
-    ) -> Result<()> {
+    /// See [`Https::wait_for_routes`](crate::Https::wait_for_routes).
+    pub(crate) async fn wait(&self, context: &Context, urls: &BTreeSet<String>) -> Result<()> {
+        let (state, applications) = (context.state(), context.cluster.applications());
+        let changed =
+            Vec::from_iter((applications.urls.iter()).filter(|it| urls.contains(&it.url)));
+        let mut directives = changed.iter().filter_map(|url| url.directives.as_ref());
         // Without URLs, a certificate or a setting has changed. This node can have missed that write.
-        let changed = urls();
-        if changed.is_empty() || changed.iter().any(|url| url.lacks_directives) {
+        if changed.is_empty() || directives.any(|id| !state.directives.contains_key(id)) {
             context.secrets.sync().await;
         }
-        let is_being_ordered = |url: &UrlStatus| {
-            url.route.is_secure() && url.certificate.is_none() && url.order_error.is_none()
-        };
-        let mut deadline = Instant::now() + CERTIFICATE_TIMEOUT;
+        let mut limit = CERTIFICATE_TIMEOUT;
         if context.state().dns.provider.is_some() {
-            deadline += Duration::from_secs(crate::wildcards::SETTLING_TIME);
+            limit += Duration::from_secs(crate::wildcards::SETTLING_TIME);
         }
-        while urls().iter().any(is_being_ordered) && Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
-        }
+        let are_ordered = || {
+            let (state, applications) = (context.state(), context.cluster.applications());
+            let mut awaiting = awaiting_certificates(&state, &applications.urls, now());
+            !awaiting.any(|it| urls.contains(&it.url))
+        };
+        let mut changes = Changes::new(context);
+        let _ = timeout(limit, changes.wait_until(CHECK_INTERVAL, are_ordered)).await;
         let (sender, receiver) = oneshot::channel();
         self.waiting.lock().push(sender);
         self.added.notify_one();
@@ -88,6 +97,11 @@ struct Loader {
     context: Arc<Context>,
     /// By the ids of their processes.
     runs: BTreeMap<i32, Run>,
+    /// The names of the replicas in the last update, and its time. `None` if it must be repeated at once.
+    last_update: Option<(Vec<ContainerName>, Instant)>,
+    /// The last configuration, which all runs have unless a load is failing.
+    config: Option<(Input, Bytes)>,
+    batching_since: Option<Instant>,
     failing_since: Option<Instant>,
     crashing_since: Option<Instant>,
 }
@@ -97,10 +111,13 @@ pub(crate) async fn run(context: Arc<Context>, requests: &LoadRequests) {
     let mut loader = Loader {
         context: Arc::clone(&context),
         runs: BTreeMap::new(),
+        last_update: None,
+        config: None,
+        batching_since: None,
         failing_since: None,
         crashing_since: None,
     };
-    let mut last = None::<(Vec<ContainerName>, View, Instant)>;
+    let (mut changes, mut replica_changes) = (Changes::new(&context), Changes::new(&context));
     let mut waiting = Vec::<oneshot::Sender<Outcome>>::new();
     loop {
         // Only a view from after a request has its routes.
@@ -109,28 +126,32 @@ pub(crate) async fn run(context: Arc<Context>, requests: &LoadRequests) {
         let names = context.local_replicas();
         let view = if names.is_empty() {
             reply(&mut waiting, &Ok(()));
-            let is_needed =
-                || !context.local_replicas().is_empty() || !requests.waiting.lock().is_empty();
-            context.next_view_unless(is_needed).await
+            let has_replica = || !context.local_replicas().is_empty();
+            tokio::select! {
+                view = changes.next_view(loader.pause(MAX_PAUSE)) => Some(view),
+                () = replica_changes.wait_until(CHECK_INTERVAL, has_replica) => continue,
+                () = requests.added.notified() => continue,
+            }
         } else {
             context.view()
         };
         if let Some(view) = view {
-            let is_current = last.as_ref().is_some_and(|(earlier_names, earlier, time)| {
-                *earlier_names == names
-                    && Arc::ptr_eq(&earlier.state, &view.state)
-                    && earlier.applications.urls == view.applications.urls
-                    && time.elapsed() < RECHECK_INTERVAL
-            });
             loader.replace_crashing(&view).await;
-            if !is_current || !waiting.is_empty() {
-                last = loader.update(&names, &view).await.map(|outcome| {
+            if !waiting.is_empty() || loader.needs_update(&names, &view) {
+                loader.batching_since = None;
+                loader.last_update = loader.update(&names, &view).await.map(|outcome| {
                     reply(&mut waiting, &outcome);
-                    (names, view, Instant::now())
+                    (names.clone(), Instant::now())
                 });
             }
         }
-        let _ = timeout(POLL_INTERVAL, requests.added.notified()).await;
+        if !names.is_empty() {
+            let pause = loader.pause(RECHECK_INTERVAL);
+            tokio::select! {
+                _ = async { tokio::join!(sleep(PASS_INTERVAL), timeout(pause, changes.wait())) } => {}
+                () = requests.added.notified() => {}
+            }
+        }
     }
 }
 
@@ -141,6 +162,55 @@ fn reply(waiting: &mut Vec<oneshot::Sender<Outcome>>, outcome: &Outcome) {
 }
 
 impl Loader {
+    /// Returns the time until the next pass if nothing changes.
+    fn pause(&self, longest: Duration) -> Duration {
+        let is_retrying = self.failing_since.is_some() && self.last_update.is_none();
+        if is_retrying || self.batching_since.is_some() || self.crashing_since.is_some() {
+            PASS_INTERVAL
+        } else {
+            longest
+        }
+    }
+
+    /// Whether the replicas need a load now, although no command waits for one.
+    fn needs_update(&mut self, names: &[ContainerName], view: &View) -> bool {
+        let Some((_, updated)) = (self.last_update.as_ref()).filter(|(known, _)| known == names)
+        else {
+            return true;
+        };
+        let node = self.context.cluster.local_node().to_string();
+        let has_error = self.failing_since.is_some() || view.state.errors.contains_key(&node);
+        let is_running = |process: &i32| Path::new(&format!("/proc/{process}")).exists();
+        let knows_all_runs = self.runs.len() == names.len() && self.runs.keys().all(is_running);
+        let is_due = if has_error {
+            updated.elapsed() >= RECHECK_INTERVAL
+        } else {
+            !knows_all_runs
+        };
+        if is_due {
+            return true;
+        }
+        let Some((loaded, _)) = &self.config else {
+            return false;
+        };
+        let (urls, now) = (&view.applications.urls, now());
+        let input = Input::new(Arc::clone(&view.state), urls, now);
+        if input.is_same_as(loaded) {
+            self.batching_since = None;
+            return false;
+        }
+        let can_wait = input.only_adds_to(loaded)
+            && awaiting_certificates(&view.state, urls, now)
+                .next()
+                .is_some();
+        !can_wait
+            || self
+                .batching_since
+                .get_or_insert_with(Instant::now)
+                .elapsed()
+                >= BATCH_TIME
+    }
+
     /// Loads the configuration, and stores the error for all nodes. Returns `None` if it must be tried again at once.
     async fn update(&mut self, names: &[ContainerName], view: &View) -> Option<Outcome> {
         let (context, result) = (Arc::clone(&self.context), self.load_all(names, view).await);
@@ -188,14 +258,18 @@ impl Loader {
         self.runs
             .retain(|id, _| replicas.iter().any(|(_, own)| own == id));
         if replicas.is_empty() {
+            self.config = None;
             return Ok(());
         } else if replicas.iter().any(|(_, id)| !self.runs.contains_key(id)) {
             // A node that has just started can lack certificates that the replica must have before it listens.
             context.secrets.sync().await;
         }
-        let (state, applications) = (context.state(), Arc::clone(&view.applications));
-        let build = move || config::build(&state, &applications.urls, now()).map(Bytes::from);
-        let config = run_blocking(build).await?;
+        let input = Input::new(context.state(), &view.applications.urls, now());
+        let (input, config) = match self.config.take() {
+            Some((earlier, config)) if input.is_same_as(&earlier) => (input, config),
+            _ => run_blocking(move || input.build().map(|config| (input, config.into()))).await?,
+        };
+        self.config = Some((input, Bytes::clone(&config)));
         let loads = replicas.into_iter().map(|(name, id)| {
             let (mut run, config) = (self.runs.remove(&id).unwrap_or_default(), config.clone());
             async move {

@@ -73,8 +73,10 @@ fn run(hosts: &LabHosts, script: &str) -> Outcome<String> {
 /// Gives the cluster its images and an issuer, and lets all names lead to the first host.
 fn prepare(hosts: &LabHosts, caddy: &Path, names: &[String]) -> Outcome<()> {
     let (ip, caddy, names) = (LabHosts::ip(1), caddy.display(), names.join(" "));
+    // Pebble would reject 5% of the nonces. Three in a row fail an order, whose retry would add 10 s to some runs.
     let script = format!(
-        "set -e; cp -r '{FIXTURE}' {DIRECTORY}; cd {DIRECTORY}; ./import-caddy '{caddy}'; ./start-issuer {ip}
+        "set -e; cp -r '{FIXTURE}' {DIRECTORY}; cd {DIRECTORY}; ./import-caddy '{caddy}'
+        PEBBLE_WFE_NONCEREJECT=0 ./start-issuer {ip}
         printf '{ip} %s\n' {MEASURED} {names} >>/etc/hosts"
     );
     hosts.shell(1, &script)?;

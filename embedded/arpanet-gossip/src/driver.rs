@@ -8,17 +8,18 @@ use std::task::Poll;
 use std::time::Duration;
 
 use arpanet_core::discovery::WriteResult;
-use arpanet_core::task::spawn_boxed;
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
 use bytes::Bytes;
+use futures_util::future::{AbortHandle, Abortable};
 use parking_lot::Mutex;
 use rand::TryRng;
 use rand::rngs::SysRng;
 use tokio::sync::{Notify, oneshot};
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::engine::{GossipEngine, GossipEvent, OperationId, OperationResult};
+use crate::executor::{Executor, Timer};
 
 /// Number of datagrams that are handled before outgoing datagrams are sent.
 const MAX_RECEIVE_BATCH: usize = 64;
@@ -43,7 +44,9 @@ type ReceiveFuture<'a> = Pin<Box<dyn Future<Output = ReceiveResult> + Send + 'a>
 /// A running engine. Dropping it stops the engine immediately.
 pub(crate) struct EngineDriver {
     shared: Arc<SharedDriver>,
-    task: Mutex<Option<JoinHandle<()>>>,
+    task: AbortHandle,
+    /// Cancelled when the task has ended, and has released the transport.
+    ended: CancellationToken,
 }
 
 struct SharedDriver {
@@ -64,12 +67,13 @@ struct DriverInner {
 }
 
 impl EngineDriver {
-    /// Runs an engine on the current Tokio runtime. The engine must have started at time zero.
+    /// Runs an engine, which must have started at time zero.
     pub(crate) fn spawn(
+        executor: Executor,
         transport: Arc<dyn DatagramTransport>,
         event_handler: EventHandler,
         mut engine: GossipEngine,
-    ) -> Self {
+    ) -> Result<Self> {
         engine.collect_writes();
         let shared = Arc::new(SharedDriver {
             inner: Mutex::new(DriverInner {
@@ -82,11 +86,20 @@ impl EngineDriver {
             started_at: Instant::now(),
             wake: Notify::new(),
         });
-        let task = spawn_boxed(run_driver(Arc::clone(&shared), transport));
-        Self {
+        let ((task, registration), ended) = (AbortHandle::new_pair(), CancellationToken::new());
+        executor.spawn(|timer| {
+            let driver = run_driver(Arc::clone(&shared), transport, timer);
+            let guard = ended.clone().drop_guard();
+            async move {
+                let _ = Abortable::new(driver, registration).await;
+                drop(guard);
+            }
+        })?;
+        Ok(Self {
             shared,
-            task: Mutex::new(Some(task)),
-        }
+            task,
+            ended,
+        })
     }
 
     /// Calls the engine.
@@ -157,32 +170,22 @@ impl EngineDriver {
         let _ = self.call(GossipEngine::send_open_push);
         self.shared.inner.lock().is_finishing = true;
         self.shared.wake.notify_one();
-        let task = self.task.lock().take();
-        if let Some(mut task) = task
-            && tokio::time::timeout(limit, &mut task).await.is_err()
-        {
-            task.abort();
-        }
+        let _ = tokio::time::timeout(limit, self.ended.cancelled()).await;
+        self.task.abort();
         self.shared.inner.lock().close();
     }
 
     /// Stops immediately and releases the transport. A second call does nothing.
     pub(crate) async fn stop(&self) {
-        let task = self.task.lock().take();
+        self.task.abort();
         self.shared.inner.lock().close();
-        if let Some(task) = task {
-            task.abort();
-            // The task was aborted, so the result is an error.
-            let _ = task.await;
-        }
+        self.ended.cancelled().await;
     }
 }
 
 impl Drop for EngineDriver {
     fn drop(&mut self) {
-        if let Some(task) = self.task.get_mut().take() {
-            task.abort();
-        }
+        self.task.abort();
         self.shared.inner.lock().close();
     }
 }
@@ -269,21 +272,22 @@ impl DriverInner {
     }
 
     fn close(&mut self) {
+        // During a flood of datagrams, the task does not yield, and so would not notice its abortion.
+        self.is_finishing = true;
         self.event_handler = None;
         self.pending_operations.clear();
     }
 }
 
-async fn run_driver(shared: Arc<SharedDriver>, transport: Arc<dyn DatagramTransport>) {
+async fn run_driver(
+    shared: Arc<SharedDriver>,
+    transport: Arc<dyn DatagramTransport>,
+    mut timer: Timer,
+) {
     let mut receiving = transport.recv();
-    let mut timer = std::pin::pin!(tokio::time::sleep_until(shared.started_at));
     loop {
         let (deadline, continues) = shared.run_due_timers();
-        // Each reset costs system calls.
-        let deadline = deadline.map(|deadline| shared.started_at + deadline);
-        if let Some(deadline) = deadline.filter(|deadline| *deadline != timer.deadline()) {
-            timer.as_mut().reset(deadline);
-        }
+        let wake_at = shared.started_at + deadline.unwrap_or_default();
         send_all(&shared, &*transport).await;
         if !continues {
             return;
@@ -292,7 +296,7 @@ async fn run_driver(shared: Arc<SharedDriver>, transport: Arc<dyn DatagramTransp
             biased;
             received = &mut receiving => received,
             () = shared.wake.notified() => continue,
-            () = &mut timer, if deadline.is_some() => continue,
+            () = timer.wait_until(wake_at), if deadline.is_some() => continue,
         };
         if let Err(error) = receive_batch(&shared, &*transport, &mut receiving, received).await {
             return shared.close_transport(&error);

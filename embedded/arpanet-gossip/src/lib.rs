@@ -6,6 +6,7 @@ mod discovery;
 mod discovery_view;
 mod driver;
 pub mod engine;
+mod executor;
 mod fragment;
 mod key_messages;
 mod keyed_hash;

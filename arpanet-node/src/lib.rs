@@ -4,6 +4,8 @@
 // Each module uses only those before it in this list. A test of `arpanet-core` checks that.
 mod task_subsystem;
 
+mod ticks;
+
 pub mod paths;
 
 pub mod host;

@@ -13,6 +13,7 @@ use arpanet_netlink::{Namespace, Netlink};
 use tokio::task::JoinSet;
 
 use crate::host::underlay_addresses::{is_underlay_address, underlay_addresses};
+use crate::ticks::next_tick;
 
 /// The record with a node's endpoints, as a JSON list.
 pub(crate) const ADDRESSES_KEY: &str = "underlay-addresses";
@@ -61,7 +62,7 @@ impl AddressFamilies {
         let this = self.clone();
         tasks.spawn_boxed(async move {
             loop {
-                tokio::time::sleep(REFRESH_INTERVAL).await;
+                next_tick(REFRESH_INTERVAL).await;
                 this.publish(&host).await;
             }
         });

@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use crate::backends::overlay::RouterHost;
 use crate::host;
 use crate::task_subsystem::TaskSubsystem;
+use crate::ticks::next_tick;
 
 /// Longest delay until the overlay knows a new DNS server of the host, or a network that has no container yet.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -125,7 +126,7 @@ impl TaskSubsystem for HostNetworkSubsystem {
                 if let Err(error) = this.refresh().await {
                     tracing::warn!(%error, "could not update the host's routes to the cluster");
                 }
-                sleep(POLL_INTERVAL).await;
+                next_tick(POLL_INTERVAL).await;
             }
         };
         let this = self.clone();
@@ -134,7 +135,7 @@ impl TaskSubsystem for HostNetworkSubsystem {
                 if let Err(error) = this.publish_addresses().await {
                     tracing::warn!(%error, "could not publish the addresses of the host");
                 }
-                sleep(ADDRESS_INTERVAL).await;
+                next_tick(ADDRESS_INTERVAL).await;
             }
         };
         tasks.spawn_boxed(async {

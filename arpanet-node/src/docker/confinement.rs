@@ -19,9 +19,9 @@ use arpanet_netlink::nftables::Statement::{
 };
 use arpanet_netlink::nftables::{Field, Hook, Statement, Table};
 use tokio::sync::Mutex;
-use tokio::time::sleep;
 
 use crate::dns::sandbox::open_sandbox;
+use crate::ticks::next_tick;
 
 const TABLE_NAME: &str = "arpanet2-confinement";
 /// After destination NAT, so that a redirect cannot lead around the filter.
@@ -80,7 +80,7 @@ impl Confiner {
     /// Updates the filters when the addresses of the hosts change.
     pub(super) async fn follow_hosts(self: Arc<Self>) {
         loop {
-            sleep(POLL_INTERVAL).await;
+            next_tick(POLL_INTERVAL).await;
             if self.sandboxes.lock().await.is_empty() {
                 continue;
             }

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::net::UnixListener;
-use tokio::time::sleep;
 
 use crate::process::descriptor_store::{DescriptorStore, HeldDescriptor};
+use crate::ticks::next_tick;
 
 /// Interval between checks of the engine's socket, and the one while it is missing. A starting engine soon starts its containers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ pub(super) fn follow_permissions(engine: PathBuf, socket: PathBuf) -> impl Futur
     let mut interval = copy();
     async move {
         loop {
-            sleep(interval).await;
+            next_tick(interval).await;
             interval = copy();
         }
     }

@@ -34,6 +34,7 @@ use crate::dns::sandbox;
 use crate::paths::Paths;
 use crate::process::descriptor_store::holder;
 use crate::process::helper_program::HelperProgram;
+use crate::ticks::next_tick;
 
 const PROXY_START_TIMEOUT: Duration = Duration::from_secs(5);
 const PROXY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -332,7 +333,7 @@ pub(crate) async fn ensure_proxy(paths: &Paths, helper: &HelperProgram) -> Resul
 
 async fn watch_proxy(paths: Paths, helper: HelperProgram) {
     loop {
-        sleep(PROXY_CHECK_INTERVAL).await;
+        next_tick(PROXY_CHECK_INTERVAL).await;
         if let Err(error) = ensure_proxy(&paths, &helper).await {
             tracing::warn!(%error, "Docker cannot use the network driver");
         }

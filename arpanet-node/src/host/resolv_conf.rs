@@ -10,6 +10,8 @@ use arpanet_util::input::{self, MAX_SETTINGS_BYTES};
 use nix::ifaddrs::getifaddrs;
 use tokio::sync::watch;
 
+use crate::ticks::next_tick;
+
 pub(crate) const DNS_PORT: u16 = 53;
 pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Lists the upstream servers of systemd-resolved.
@@ -244,7 +246,7 @@ pub(crate) fn follow(
     update();
     async move {
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            next_tick(POLL_INTERVAL).await;
             if std::mem::replace(&mut versions, file_versions()) != versions {
                 update();
                 file_changes.send_replace(());

@@ -46,7 +46,7 @@ pub(crate) async fn addresses_with_links(host: &Netlink) -> Result<Vec<(IpNet, L
     // Hosts that run a routing protocol often have their address on the loopback interface.
     links.retain(|link| link.name == "lo" || !local.contains(&link.index));
     links.retain(|link| ![HOST_LINK, WEAVE_BRIDGE].contains(&link.name.as_str()));
-    let addresses = host.addresses().await?.into_iter();
+    let addresses = host.addresses_on(&links).await?.into_iter();
     let mut addresses: Vec<(IpNet, Link)> = addresses
         .filter(|address| is_underlay_address(address.address.addr()))
         .filter_map(|address| {

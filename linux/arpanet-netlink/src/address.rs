@@ -28,7 +28,11 @@ impl Netlink {
         self.addresses_on(&self.links().await?).await
     }
 
-    pub(crate) async fn addresses_on(&self, links: &[Link]) -> Result<Vec<Address>> {
+    /// Lists the addresses of these links. This saves the list of all links, which grows with the containers.
+    ///
+    /// # Errors
+    /// Same as [`addresses`](Self::addresses).
+    pub async fn addresses_on(&self, links: &[Link]) -> Result<Vec<Address>> {
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
         let entries = self.dump(request, "addresses").await?;
         let address = |entry| {

@@ -29,6 +29,7 @@ use crate::dns::redirect::HostSockets;
 use crate::host::resolv_conf::{AGENT_ADDRESS, DNS_PORT, RESOLV_CONF, ResolvConf};
 use crate::process::descriptor_store::DescriptorStore;
 use crate::process::systemd::run_program;
+use crate::ticks::next_tick;
 
 /// Interval between checks for obstacles outside of the file, such as a newly installed program.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -97,7 +98,7 @@ impl HostDns {
             tokio::select! {
                 Ok(()) = file_changes.changed() => {}
                 Ok(()) = link_changes.changed(), if state.resolved_link.is_some() => {}
-                () = tokio::time::sleep(interval) => {}
+                () = next_tick(interval) => {}
             }
         }
     }

@@ -12,7 +12,7 @@ use arpanet_core::{Error, ErrorKind, Result};
 use arpanet_netlink::Namespace;
 use parking_lot::Mutex;
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -87,15 +87,18 @@ impl Pinger {
                 .with_hint("CAP_NET_RAW is required")
                 .with_source(error)
         };
+        let identifier = rand::random();
         let open = || {
             let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?;
             socket.set_nonblocking(true)?;
+            // A kernel that rejects the filter only wakes this process more often.
+            let _ = socket.attach_filter(&reply_filter(identifier));
             Ok(socket)
         };
         let socket = namespace.run(open)?.map_err(failed)?;
         let shared = Arc::new(PingSocket {
             socket: UdpSocket::from_std(OwnedFd::from(socket).into()).map_err(failed)?,
-            identifier: rand::random(),
+            identifier,
             pending: Mutex::default(),
         });
         let socket_reader = Arc::clone(&shared);
@@ -174,6 +177,25 @@ impl Drop for PendingGuard<'_> {
     }
 }
 
+/// Returns a BPF program that passes only the replies with this identifier. A raw socket also gets the requests of all peers.
+const fn reply_filter(identifier: u16) -> [SockFilter; 7] {
+    // The operation codes of linux/bpf_common.h.
+    const LOAD_IP_HEADER_LEN: u16 = 0xb1;
+    const LOAD_PAYLOAD_U8: u16 = 0x50;
+    const LOAD_PAYLOAD_U16: u16 = 0x48;
+    const JUMP_IF_EQUAL: u16 = 0x15;
+    const RETURN: u16 = 0x06;
+    [
+        SockFilter::new(LOAD_IP_HEADER_LEN, 0, 0, 0),
+        SockFilter::new(LOAD_PAYLOAD_U8, 0, 0, 0),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 3, ECHO_REPLY as u32),
+        SockFilter::new(LOAD_PAYLOAD_U16, 0, 0, 4),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 1, identifier as u32),
+        SockFilter::new(RETURN, 0, 0, u32::MAX),
+        SockFilter::new(RETURN, 0, 0, 0),
+    ]
+}
+
 fn encode_request(identifier: u16, sequence: u16) -> [u8; HEADER_LEN] {
     let mut packet = [ECHO_REQUEST, 0, 0, 0, 0, 0, 0, 0];
     packet[4..6].copy_from_slice(&identifier.to_be_bytes());
@@ -210,6 +232,21 @@ mod tests {
     #[test]
     fn request_has_a_valid_checksum() {
         assert_eq!(checksum(&encode_request(0xBEEF, 7)), 0);
+    }
+
+    #[test]
+    fn the_kernel_passes_only_own_replies() {
+        let (sender, receiver) = Socket::pair(Domain::UNIX, Type::DGRAM, None).unwrap();
+        receiver.attach_filter(&reply_filter(0xBEEF)).unwrap();
+        let packet =
+            |kind, identifier| [&[0x45; 20][..], &[kind, 0, 0, 0, 0xBE, identifier, 0, 7]].concat();
+        let own = packet(ECHO_REPLY, 0xEF);
+        for packet in [&packet(ECHO_REQUEST, 0xEF), &packet(ECHO_REPLY, 0xE0), &own] {
+            sender.send(packet).unwrap();
+        }
+        let mut first = [0; 28];
+        io::Read::read_exact(&mut &receiver, &mut first).unwrap();
+        assert_eq!(first[..], own);
     }
 
     #[test]

@@ -213,6 +213,11 @@ pub(crate) fn local_subjects(context: &Context, all: &[Subject]) -> Vec<Subject>
         .collect()
 }
 
+/// Whether the periodic tasks have nothing to do on this node. They then need not read all containers of the cluster.
+pub(crate) fn is_unused(context: &Context, data: &DataAccess) -> bool {
+    context.catalog().holders.is_empty() && !data.can_have_schedules()
+}
+
 /// Keeps the holders of this node up to date.
 #[derive(Debug, Default)]
 pub(crate) struct Follower {
@@ -222,8 +227,11 @@ pub(crate) struct Follower {
 
 impl Follower {
     pub(crate) async fn pass(&mut self, context: &Context, data: &DataAccess) {
-        let (catalog, all) = (context.catalog(), data.subjects());
         let earlier = std::mem::take(&mut self.runs);
+        if is_unused(context, data) {
+            return;
+        }
+        let (catalog, all) = (context.catalog(), data.subjects());
         for subject in local_subjects(context, &all) {
             let subject = subject.for_group();
             let (name, mut run) = (&subject.name, subject.run.clone());

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::context::Context;
 use crate::decisions::schedule::{self, Situation};
-use crate::holders::{Follower, local_subjects};
+use crate::holders::{Follower, is_unused, local_subjects};
 use crate::peers::{self, Call, Stream};
 use crate::store::{self, blocking, handover, listing};
 use crate::{backup, migration, restore, upkeep};
@@ -208,6 +208,9 @@ async fn keep_schedule(context: &Arc<Context>) {
         let Ok(data) = context.host.data().await else {
             continue;
         };
+        if is_unused(context, &data) {
+            continue;
+        }
         let mut subjects = local_subjects(context, &context.subjects(&data));
         subjects.retain(|subject| !subject.is_standby());
         if subjects

@@ -115,6 +115,14 @@ fn group_name(known: &ContainerSummary, all: &[Candidate<'_>]) -> Option<String>
 }
 
 impl DataAccess {
+    /// Whether a container of this node has a schedule of backups, or can get one from its group. This reads no other node's containers.
+    #[must_use]
+    pub fn can_have_schedules(&self) -> bool {
+        let inventory = self.services.site.inventory();
+        let mut all = inventory.containers.values().map(AnyContainer::labels);
+        all.any(|labels| labels.has(label::BACKUP) || labels.led_group().is_some())
+    }
+
     /// Returns the containers of all members, also of those that are down.
     #[must_use]
     pub fn subjects(&self) -> Vec<Subject> {

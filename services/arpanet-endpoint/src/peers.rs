@@ -201,7 +201,7 @@ pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Respo
         Receive(Receive { generation, arrival }) => site.complete(async move { Successor::new(generation).create(&own_services, arrival).await }).await?,
         HasRecipe(check) => standby::has_recipe(inventories, check).await?,
         StoreRecipe(recipe) => standby::store_recipe(inventories, recipe).await?,
-        DiscardRecipe(DiscardRecipe { container }) => store::remove(site, Stored::Recipe, &container).await?,
+        DiscardRecipe(DiscardRecipe { container }) => standby::discard_recipe(inventories, &container).await?,
 
         MeasureDisk(MeasureDisk { volume }) => disk::measure(site, &volume).await?,
         MeasureVolumes(MeasureVolumes { names }) => sizes::on_request(services, names).await,

@@ -151,6 +151,8 @@ pub(crate) struct Inventories {
     ///
     /// It omits the dozens of changes that each deploy makes on other nodes, so that idle tasks do not run for them.
     pub(crate) major_changes: watch::Sender<()>,
+    /// Reports what can change a recipe without changing an inventory: an event of a container or a keeper, a hook, or a stored recipe.
+    pub(crate) recipe_changes: watch::Sender<()>,
     /// Wakes the task that maintains the spares, after a new claim for one, or the removal of its container.
     pub(crate) spares_changed: Notify,
     /// Wakes the task that completes the interrupted restarts of leaders.
@@ -218,6 +220,7 @@ impl Inventories {
             claims: Claims::open(directory).await?,
             jobs: JobLedger::open(directory).await?,
             major_changes: watch::Sender::default(),
+            recipe_changes: watch::Sender::default(),
             spares_changed: Notify::new(),
             restart_interrupted: Notify::new(),
             joined: inventory.info.as_ref().map_or(now, |info| info.joined),

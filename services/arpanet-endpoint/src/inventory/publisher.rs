@@ -151,6 +151,7 @@ async fn read_events(
             }
             _ => {}
         }
+        inventories.recipe_changes.send_replace(());
     }
     Ok(())
 }

@@ -87,7 +87,9 @@ pub(super) struct Forwarding {
 
 impl Forwarding {
     /// `dead` are the nodes whose grace period has ended. Only a node with a majority may call this.
-    pub(super) async fn update(&mut self, site: &Site, dead: &BTreeSet<NodeAddr>) {
+    ///
+    /// Returns false if a change has failed, which the next call repeats.
+    pub(super) async fn update(&mut self, site: &Site, dead: &BTreeSet<NodeAddr>) -> bool {
         let (nodes, inventory) = (site.nodes(), site.inventory());
         self.applied
             .retain(|id, _| inventory.containers.contains_key(id));
@@ -95,6 +97,7 @@ impl Forwarding {
             |node: &NodeAddr| nodes.engine(*node).is_some() && !site.cluster.is_drained(*node);
         let forwarders = nodes.with(|info| info.forwards_ports);
         let substitute = forwarders.into_iter().find(is_usable);
+        let mut is_complete = true;
         for container in inventory.containers.values() {
             let forwarded = container.labels().home_ports();
             let Some(ports) =
@@ -110,12 +113,14 @@ impl Forwarding {
                 None if is_protected && nodes.has(home) && nodes.engine(home).is_none() => continue,
                 None => home,
             };
-            if self.applied.get(&container.id) != Some(&home)
-                && set_home(site, container, home).await.is_ok()
-            {
-                self.applied.insert(container.id.clone(), home);
+            if self.applied.get(&container.id) != Some(&home) {
+                match set_home(site, container, home).await {
+                    Ok(()) => _ = self.applied.insert(container.id.clone(), home),
+                    Err(_) => is_complete = false,
+                }
             }
         }
+        is_complete
     }
 }
 

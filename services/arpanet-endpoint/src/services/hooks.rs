@@ -104,6 +104,7 @@ pub(crate) async fn store_here(services: &Services, request: StoreHooks) -> Resu
     if let Some(known) = (inventory.containers.values()).find(|known| known.key() == &**key) {
         let id = known.id.clone();
         services.inventories.touched.lock().recipes.insert(id);
+        services.inventories.recipe_changes.send_replace(());
         if request.are_due && known.is_running {
             run_in_background(site, known);
         }

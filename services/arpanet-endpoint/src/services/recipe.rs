@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use arpanet_core::AppAddr;
 use arpanet_core::ingress::HomePorts;
+use arpanet_core::{AppAddr, NodeAddr};
 use serde::{Deserialize, Serialize};
 
 use super::builder::{StoredRequest, stored_request};
@@ -30,6 +30,9 @@ peer_requests! {
     /// Returns the node's containers for a move, which can be one with `volumes`.
     POST "relocation/list" since BASE: ListMoveCandidates(volumes: bool) -> Vec<MoveCandidate>;
 }
+
+/// The ids of images on other nodes, by that node, and the name and the id of the image on this one.
+pub(super) type SentImages = BTreeMap<(NodeAddr, String, String), String>;
 
 /// Everything that a successor needs, except for the content of its images and volumes. Deputies store it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -105,17 +108,29 @@ impl Recipe {
     }
 
     /// Copies its images to another node, and takes their ids there. Skips its sidecars.
-    async fn send_images(&mut self, catalog: &ImageCatalog, target: &Engine) -> Result<()> {
+    async fn send_images(
+        &mut self,
+        catalog: &ImageCatalog,
+        target: &Engine,
+        sent: &mut SentImages,
+    ) -> Result<()> {
         // The target can have changed since the plan.
         if let Some(info) = catalog.site.nodes().info(target.node)
             && let Some(cause) = lacks_restriction(info, &Demands::of(&self.settings))
         {
             return Err(Error::conflict(format!("{} {cause}", target.name)));
         }
-        let name = self.settings.image();
-        self.image = catalog.replicate(name, &self.image, target).await?;
+        let mut images = vec![(self.settings.image(), &mut self.image)];
         for (name, id) in &mut self.mounted_images {
-            *id = catalog.replicate(name, id, target).await?;
+            images.push((name.as_str(), id));
+        }
+        for (name, id) in images {
+            let key = (target.node, name.to_owned(), id.clone());
+            if !sent.contains_key(&key) {
+                let copy = catalog.replicate(name, id, target).await?;
+                sent.insert(key.clone(), copy);
+            }
+            id.clone_from(&sent[&key]);
         }
         Ok(())
     }
@@ -126,21 +141,25 @@ impl Arrival {
     ///
     /// # Errors
     /// A conflict if the container cannot leave its node. Its message is a clause about the container.
-    pub(super) async fn without_data(services: &Services, inspected: Container) -> Result<Self> {
-        let (site, neighbours) = (&services.site, neighbours(services).await?);
+    pub(super) async fn without_data(
+        services: &Services,
+        inspected: Container,
+        neighbours: &[Neighbour],
+    ) -> Result<Self> {
+        let site = &services.site;
         let pack = async |inspected: Container| match data_obstacle(&inspected) {
             Some(obstacle) => Err(Error::conflict(obstacle)),
-            None => Self::checked(services, inspected, &neighbours).await,
+            None => Self::checked(services, inspected, neighbours).await,
         };
         let facts = describe(site, inspected.clone(), None);
-        if let Some(owner) = facts.owner(&neighbours) {
+        if let Some(owner) = facts.owner(neighbours) {
             return Err(Error::conflict(format!(
                 "it needs the container {} on its node",
                 owner.name()
             )));
         }
         let mut arrival = pack(inspected).await?;
-        for listed in Vec::from_iter(facts.sidecars(&neighbours)) {
+        for listed in Vec::from_iter(facts.sidecars(neighbours)) {
             let name = listed.name();
             let explain = |mut error: Error| {
                 error.message = format!("it shares a namespace with {name}, and {}", error.message);
@@ -238,14 +257,19 @@ impl Arrival {
     }
 
     /// Copies the images from this node to the `target`, and returns the request with their ids there.
+    ///
+    /// Skips the images in `sent`, and adds the others, because the search for an image asks all nodes.
     pub(super) async fn with_images_on(
         mut self,
         services: &Services,
         target: &Engine,
+        sent: &mut SentImages,
     ) -> Result<Self> {
-        self.recipe.send_images(&services.images, target).await?;
+        self.recipe
+            .send_images(&services.images, target, sent)
+            .await?;
         for sidecar in &mut self.recipe.sidecars {
-            sidecar.send_images(&services.images, target).await?;
+            sidecar.send_images(&services.images, target, sent).await?;
         }
         Ok(self)
     }

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use futures_util::StreamExt;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Services;
 use super::fencing::Fencing;
@@ -42,6 +43,13 @@ pub(crate) enum Wake {
     AtLocalChange(Option<Duration>),
     /// The same, and also when a spare changes. Only one duty can use this.
     AtSpareChange(Option<Duration>),
+    /// At the first multiple of `interval` after any change, or else after `limit`. This equals polling, without the needless passes.
+    ///
+    /// The changes are those of the inventories, of the cluster logic and of [recipes](crate::inventory::Inventories::recipe_changes).
+    PollOnChange {
+        interval: Duration,
+        limit: Option<Duration>,
+    },
 }
 
 pub(crate) trait Duty: Default + Send + 'static {
@@ -83,6 +91,8 @@ pub(crate) fn run<D: Duty>(services: &Arc<Services>) {
         let (site, mut duty) = (&shared.site, D::default());
         let mut changes = site.nodes.subscribe();
         let mut major_changes = shared.inventories.major_changes.subscribe();
+        let mut recipe_changes = shared.inventories.recipe_changes.subscribe();
+        let mut cluster_changes = site.cluster.plumbing().changes();
         duty.prepare(&shared).await;
         loop {
             let inventory = site.inventory();
@@ -102,6 +112,24 @@ pub(crate) fn run<D: Duty>(services: &Arc<Services>) {
                     () = shared.inventories.spares_changed.notified(), if matches!(wake, Wake::AtSpareChange(_)) => {}
                     () = sleep(limit.unwrap_or_default()), if limit.is_some() => {}
                 },
+                Wake::PollOnChange { interval, limit } => {
+                    let since = Instant::now();
+                    let poll = async {
+                        tokio::select! {
+                            _ = changes.changed() => {}
+                            _ = recipe_changes.changed() => {}
+                            _ = cluster_changes.next() => {}
+                        }
+                        let intervals = since.elapsed().div_duration_f64(interval).floor() + 1.0;
+                        sleep_until(since + interval.mul_f64(intervals)).await;
+                    };
+                    tokio::select! {
+                        () = poll => {}
+                        () = sleep(limit.unwrap_or_default()), if limit.is_some() => {}
+                    }
+                    changes.mark_unchanged();
+                    recipe_changes.mark_unchanged();
+                }
             }
         }
     });

@@ -33,7 +33,9 @@ impl Duty for Sweep {
             let found = nodes.container(ContainerId::new(id));
             found.is_some_and(|(_, known)| known.deputies().contains(&site.local.node))
         };
-        store::sweep(site, Stored::Recipe, is_deputy).await;
+        if store::sweep(site, Stored::Recipe, is_deputy).await {
+            services.inventories.recipe_changes.send_replace(());
+        }
         let states = services.inventories.all_desired();
         let revisions = states.values().flat_map(|state| state.kept_revisions());
         let templates = BTreeSet::from_iter(revisions.map(|revision| &*revision.template));

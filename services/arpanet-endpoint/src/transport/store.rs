@@ -126,11 +126,13 @@ pub(crate) async fn list(site: &Site, kind: Stored, min_age: Option<Duration>) -
     run_blocking(list).await.unwrap_or_default()
 }
 
-/// Removes the files of a kind that are not needed, unless they are new.
-pub(crate) async fn sweep(site: &Site, kind: Stored, is_needed: impl Fn(&str) -> bool) {
+/// Removes the files of a kind that are not needed, unless they are new. Returns whether it has removed any.
+pub(crate) async fn sweep(site: &Site, kind: Stored, is_needed: impl Fn(&str) -> bool) -> bool {
+    let mut has_removed = false;
     for id in list(site, kind, Some(MIN_AGE)).await {
         if !is_needed(&id) {
-            let _ = remove(site, kind, &id).await;
+            has_removed |= remove(site, kind, &id).await.is_ok();
         }
     }
+    has_removed
 }

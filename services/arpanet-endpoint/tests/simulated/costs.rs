@@ -75,6 +75,21 @@ async fn requests(
     counts
 }
 
+fn response_bytes(cluster: &SimulatedCluster) -> usize {
+    let hosts = cluster.hosts.iter();
+    hosts.map(|host| host.engine.state().response_bytes).sum()
+}
+
+/// Adds the size of each record that a node receives to `bytes`, until it is cancelled.
+async fn count_record_bytes(cluster: &SimulatedCluster, bytes: &mut usize) -> ! {
+    let mut records = cluster.node(0).discovery().watch_records("").await.unwrap();
+    loop {
+        if let Change::Upsert(_, record) = records.next().await.unwrap() {
+            *bytes += record.value.len();
+        }
+    }
+}
+
 async fn deploy(cluster: &SimulatedCluster, version: &str) {
     let docker = cluster.docker(0);
     let image = docker
@@ -157,6 +172,35 @@ async fn an_idle_cluster_with_failover_sends_no_requests() {
     assert_eq!(requests(&cluster, wait(600)).await, BTreeMap::new());
 }
 
+/// Turns failover on. Returns the number of lists of containers, and the size of the engines' responses and of the published records.
+async fn turn_failover_on(containers_per_host: usize) -> [usize; 3] {
+    let cluster = populate(3, containers_per_host).await;
+    let responses = || response_bytes(&cluster);
+    let (before, mut record_bytes) = (responses(), 0);
+    let job = async {
+        cluster.enable_failover().await;
+        wait(45).await;
+    };
+    let counts = tokio::select! {
+        counts = requests(&cluster, job) => counts,
+        never = count_record_bytes(&cluster, &mut record_bytes) => never,
+    };
+    let protected = cluster.node(0).applications().protected.len();
+    assert_eq!(protected, 3 * containers_per_host + 6);
+    let lists = counts["GET /containers/json"];
+    [lists, responses() - before, record_bytes]
+}
+
+#[tokio::test(start_paused = true)]
+async fn turning_failover_on_is_linear_in_the_containers() {
+    // With the replicas, each host has 6 or 36 containers.
+    let (small, large) = (turn_failover_on(4).await, turn_failover_on(34).await);
+    // Quadratic work has six times the lists, and up to 36 times the bytes.
+    for (index, factor) in [2, 12, 12].into_iter().enumerate() {
+        assert!(large[index] <= factor * small[index], "{small:?} {large:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_deploy_does_not_poll() {
     let cluster = populate(3, 0).await;
@@ -230,25 +274,11 @@ async fn other_nodes_get_both_renamings_of_a_handover_together() {
     reason = "the figures are the result of this benchmark"
 )]
 async fn print_costs(cluster: &SimulatedCluster, title: &str, job: impl Future<Output = ()>) {
-    let responses = || {
-        (cluster
-            .hosts
-            .iter()
-            .map(|host| host.engine.state().response_bytes))
-        .sum::<usize>()
-    };
-    let mut records = cluster.node(0).discovery().watch_records("").await.unwrap();
+    let responses = || response_bytes(cluster);
     let (before, mut record_bytes) = (responses(), 0);
-    let count_records = async {
-        while let Some(change) = records.next().await {
-            if let Change::Upsert(_, record) = change {
-                record_bytes += record.value.len();
-            }
-        }
-    };
     let counts = tokio::select! {
         counts = requests(cluster, job) => counts,
-        () = count_records => panic!("discovery has stopped"),
+        never = count_record_bytes(cluster, &mut record_bytes) => never,
     };
     let (count, responses, records) = (
         sum(&counts),

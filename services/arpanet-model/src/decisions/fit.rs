@@ -14,9 +14,7 @@ use super::placed::PlacedContainer;
 use super::placement::{Candidate, Constraint, Tie};
 use super::request::ContainerRequest;
 use crate::docker::{ApiVersion, Settings, labels};
-use crate::model::{
-    AnyContainer, ContainerSummary, Disk, EngineInfo, Link, Node, Nodes, policy, runtime,
-};
+use crate::model::{Disk, EngineInfo, Link, Node, Nodes, policy, runtime};
 
 /// The memory that a new container is assumed to use, until its node has reported the real value.
 pub(super) const ASSUMED_MEMORY_BYTES: u64 = 128 << 20;
@@ -347,35 +345,4 @@ impl Host {
         let constraint: Constraint = demands.constraint.parse().unwrap_or_default();
         constraint.violation(self.candidate.properties())
     }
-}
-
-/// Sorts hosts by how well they suit as the deputies of a container.
-///
-/// The containers that a node would get in the same failure count like its own. Among nodes with as many replicas, the present deputies
-/// stay first, because a change copies the images.
-pub fn sort_as_deputies<L: Link>(
-    hosts: &mut [Host],
-    nodes: &Nodes<L>,
-    container: &ContainerSummary,
-    demands: &Demands,
-) {
-    let group = container.labels().get(labels::GROUP);
-    let is_sibling = |other: &&ContainerSummary| {
-        other.is_running && other.id != container.id && other.labels().get(labels::GROUP) == group
-    };
-    let own_node = nodes.container(&container.id).map(|(node, _)| node);
-    let own = own_node.into_iter().flat_map(Node::containers);
-    let neighbours = Vec::from_iter(own.filter(|other| other.id != container.id));
-    hosts.sort_by_cached_key(|Host { candidate, .. }| {
-        let address = candidate.address;
-        let is_planned = |other: &&ContainerSummary| other.deputies().first() == Some(&address);
-        let planned = neighbours.iter().copied().filter(is_planned);
-        let present = nodes.containers_on(address);
-        let mut load = candidate.load(demands.memory);
-        load.containers += planned.clone().count();
-        load.instances = present.chain(planned).filter(is_sibling).count();
-        let turn = (container.deputies().iter()).position(|node| *node == address);
-        let turn = turn.unwrap_or(usize::MAX);
-        (load.lack > 0, load.instances, turn, load)
-    });
 }

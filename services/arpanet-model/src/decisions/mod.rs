@@ -16,12 +16,14 @@
 //! | How do two revisions differ? | [`changes`] |
 //! | Which services does a rollback change, and in which order? | [`rollback`] |
 //! | Which nodes need a derived container? | [`workloads`] |
+//! | Which nodes take a container over after a failure? | [`deputies`] |
 //! | Which containers move, and where to? | [`moves`] |
 //! | What is the next step of a replacement? | [`steps`] |
 
 pub mod backups;
 pub mod changes;
 pub mod creation;
+pub mod deputies;
 pub mod disk_limit;
 pub mod duplicates;
 pub mod fit;

@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use arpanet_core::Cluster;
 use arpanet_core::application::{ApplicationService, Applications};
+use futures_util::StreamExt;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use self::overview::{summarize, summarize_project};
 use super::discovered::Discovered;
@@ -24,7 +25,7 @@ use crate::model::{NetworkNames, Removals};
 /// Changes within this time are handled together on a node without an endpoint.
 const OBSERVER_INTERVAL: Duration = Duration::from_millis(100);
 const PAUSE_PER_CONTAINER: Duration = Duration::from_micros(300);
-/// How often the majority, the settings for failover and the addresses on stopped engines are compared. No event reports their changes.
+/// The pause between comparisons of the majority, the settings for failover and the addresses on stopped engines.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports each change to the cluster, the hidden containers to `hidden`, and the names of all containers to `names`.
@@ -37,6 +38,7 @@ pub(crate) async fn report(
     let mut changes = site.nodes.subscribe();
     let mut major_changes = inventories.major_changes.subscribe();
     major_changes.mark_changed();
+    let mut cluster_changes = site.cluster.plumbing().changes();
     let polled_facts = || {
         let (cluster, nodes) = (&site.cluster, site.nodes());
         let all = nodes
@@ -71,9 +73,20 @@ pub(crate) async fn report(
         let count = counts.sum::<usize>().try_into().unwrap_or(u32::MAX);
         apply(&site.cluster, snapshot);
         let earliest = Instant::now() + PAUSE_PER_CONTAINER * count;
-        while timeout(RECHECK_INTERVAL, changes.changed()).await.is_err()
-            && polled_facts() == earlier
-        {}
+        let facts_change = async {
+            loop {
+                sleep(RECHECK_INTERVAL).await;
+                cluster_changes.next().await;
+                if polled_facts() != earlier {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = changes.changed() => {}
+            () = facts_change => {}
+        }
         sleep_until(earliest).await;
         changes.mark_unchanged();
     }

@@ -7,17 +7,21 @@ use std::time::Duration;
 use arpanet_core::cluster::NodeLabels;
 use arpanet_core::relocation::FailoverSettings;
 use arpanet_core::{AppAddr, NodeAddr, label};
+use parking_lot::Mutex;
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
+use super::shared_facts::{SharedFacts, Siblings};
 use super::standby::{HasRecipe, StoreRecipe};
-use super::{failover, survey, written_files};
-use crate::decisions::fit::{self, Demands};
-use crate::docker::{Container, ContainerIdBuf, Mount, labels};
+use super::written_files;
+use crate::decisions::fit::Demands;
+use crate::docker::{Container, ContainerIdBuf, Mount};
 use crate::error::{Error, Result};
 use crate::files::FileBundle;
-use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Protection, policy};
-use crate::services::recipe::{self, Arrival};
+use crate::inventory::Inventories;
+use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Inventory, Protection, policy};
+use crate::services::recipe::Arrival;
 use crate::services::reconciler::{Duty, Wake};
 use crate::services::{Services, addresses};
 use crate::transport::{Engine, Node, store};
@@ -31,6 +35,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Time after which the deputies are asked for a recipe and its images, although nothing seems to have changed.
 const MAX_AGE: Duration = Duration::from_secs(60 * 60);
 const MAX_OBSTACLE_CHARACTERS: usize = 200;
+/// The results of the checks within this time are published together.
+const BATCH_TIME: Duration = Duration::from_secs(1);
+
+/// The new protections of containers, by their ids.
+type Protections = BTreeMap<ContainerIdBuf, Option<Protection>>;
 
 /// The facts after whose change all containers are checked at once.
 #[derive(Debug, Default, PartialEq)]
@@ -43,8 +52,7 @@ struct CheckTriggers {
 /// What a recipe and its deputies depend on, beside the events of its container.
 #[derive(Debug, PartialEq)]
 struct Inputs {
-    /// The node of each running container of its service.
-    siblings: Vec<NodeAddr>,
+    siblings: Siblings,
     addresses: Vec<AppAddr>,
     surroundings: Arc<Surroundings>,
     /// The digest of the files that it mounts.
@@ -81,6 +89,8 @@ pub(crate) struct Deputies {
     surveyed: Option<(Instant, BTreeSet<ContainerIdBuf>)>,
     /// By the ids of the containers for which failover is requested.
     checks: BTreeMap<ContainerIdBuf, Check>,
+    /// The containers with an event that the next pass must handle.
+    touched: BTreeSet<ContainerIdBuf>,
 }
 
 impl Duty for Deputies {
@@ -97,7 +107,8 @@ impl Duty for Deputies {
             members: nodes.iter().map(state).collect(),
         };
         let has_changed = std::mem::replace(&mut self.triggers, current) != self.triggers;
-        let touched = std::mem::take(&mut inventories.touched.lock().containers);
+        self.take_touched(services);
+        let touched = std::mem::take(&mut self.touched);
         for id in std::mem::take(&mut inventories.touched.lock().recipes) {
             self.checks.remove(&id);
         }
@@ -109,32 +120,117 @@ impl Duty for Deputies {
             let known = inventory.containers.get(id);
             !has_changed && !can_have_changed && known.is_some_and(ContainerSummary::is_serving)
         });
-        // While the engine is stopped, the host can be shutting down.
-        let responds = inventory.info.as_ref().is_some_and(EngineInfo::responds);
-        for known in inventory.containers.values().filter(|_| responds) {
-            let owner = services.owners.lock().get(&known.id).cloned();
-            let of_owner = owner.and_then(|id| inventory.containers.get(&id)?.protection());
-            let protection = match known.is_serving() && failover::is_requested(site, known) {
-                // The recipe of its owner includes it.
-                true if of_owner.is_some() => Ok(of_owner.cloned()),
-                true if !self.is_due(services, known).await => continue,
-                true => self.check(services, known).await,
-                false => Ok(None),
-            };
-            if let Ok(protection) = protection
-                && known.protection() != protection.as_ref()
-            {
-                let _ = inventories
-                    .amend_details(&known.id, |own| own.protection = protection)
-                    .await;
-            }
+        let (unpublished, ended) = (Mutex::new(Protections::new()), CancellationToken::new());
+        let check = async {
+            let _ended = ended.drop_guard_ref();
+            let mut facts = SharedFacts::new(nodes, site.local.node);
+            self.check_all(services, &inventory, &mut facts, &unpublished)
+                .await
+        };
+        let (is_complete, is_published) =
+            tokio::join!(check, publish(inventories, &unpublished, &ended));
+        if !is_complete || !is_published {
+            return Wake::After(POLL_INTERVAL);
         }
-        Wake::After(POLL_INTERVAL)
+        let longest = self
+            .checks
+            .values()
+            .map(|it| it.compared_at.elapsed())
+            .max();
+        Wake::PollOnChange {
+            interval: POLL_INTERVAL,
+            limit: longest.map(|time| CHECK_INTERVAL.saturating_sub(time).max(POLL_INTERVAL)),
+        }
     }
 }
 
+/// Publishes changed protections in batches, until the pass has `ended`. Each publication encodes all containers of this node.
+///
+/// Returns false if a publication has failed.
+async fn publish(
+    inventories: &Inventories,
+    unpublished: &Mutex<Protections>,
+    ended: &CancellationToken,
+) -> bool {
+    let (mut has_ended, mut is_published) = (false, true);
+    while !has_ended {
+        has_ended = timeout(BATCH_TIME, ended.cancelled()).await.is_ok();
+        let batch = std::mem::take(&mut *unpublished.lock());
+        if batch.is_empty() {
+            continue;
+        }
+        let amend = |own: &mut Inventory| {
+            for (id, protection) in batch {
+                let known = own.containers.get_mut(&id);
+                if let Some(details) = known.and_then(|known| known.details.as_mut()) {
+                    details.protection = protection;
+                }
+            }
+        };
+        is_published &= inventories.amend(amend).await.is_ok();
+    }
+    is_published
+}
+
 impl Deputies {
-    async fn is_due(&mut self, services: &Services, known: &ContainerSummary) -> bool {
+    /// Returns whether a container has had an event since the last call.
+    fn take_touched(&mut self, services: &Services) -> bool {
+        let touched = std::mem::take(&mut services.inventories.touched.lock().containers);
+        let has_any = !touched.is_empty();
+        self.touched.extend(touched);
+        has_any
+    }
+
+    /// Checks the containers that are due. Returns false if a check has failed.
+    async fn check_all(
+        &mut self,
+        services: &Services,
+        inventory: &Inventory,
+        facts: &mut SharedFacts,
+        unpublished: &Mutex<Protections>,
+    ) -> bool {
+        // While the engine is stopped, the host can be shutting down.
+        if !inventory.info.as_ref().is_some_and(EngineInfo::responds) {
+            return true;
+        }
+        let (settings, mut is_complete) = (self.triggers.settings, true);
+        for known in inventory.containers.values() {
+            let owner = services.owners.lock().get(&known.id).cloned();
+            let of_owner = owner.and_then(|id| inventory.containers.get(&id)?.protection());
+            let is_requested = policy::requests_failover(known.labels(), settings);
+            let protection = match known.is_serving() && is_requested {
+                // The recipe of its owner includes it.
+                true if of_owner.is_some() => {
+                    self.checks.remove(&known.id);
+                    Ok(of_owner.cloned())
+                }
+                true if !self.is_due(services, known, facts).await => continue,
+                true => {
+                    facts.loads().remove(known);
+                    let result = self.check(services, known, facts).await;
+                    let protection = result.as_ref().map_or(known.protection(), Option::as_ref);
+                    let deputies = protection.map_or(&[][..], |it| &it.deputies);
+                    facts.loads().add(known, deputies);
+                    result
+                }
+                false => Ok(None),
+            };
+            is_complete &= protection.is_ok();
+            if let Ok(protection) = protection
+                && known.protection() != protection.as_ref()
+            {
+                unpublished.lock().insert(known.id.clone(), protection);
+            }
+        }
+        is_complete
+    }
+
+    async fn is_due(
+        &mut self,
+        services: &Services,
+        known: &ContainerSummary,
+        facts: &mut SharedFacts,
+    ) -> bool {
         let Some(check) = self.checks.get_mut(&known.id) else {
             return true;
         };
@@ -143,7 +239,10 @@ impl Deputies {
         }
         check.compared_at = Instant::now();
         let inspected = check.inspected.clone();
-        let inputs = self.inputs(services, known, inspected.as_ref()).await.ok();
+        let inputs = self
+            .inputs(services, known, inspected.as_ref(), facts)
+            .await
+            .ok();
         inputs.is_none() || self.checks[&known.id].inputs != inputs
     }
 
@@ -151,12 +250,18 @@ impl Deputies {
         &mut self,
         services: &Services,
         known: &ContainerSummary,
+        facts: &mut SharedFacts,
     ) -> Result<Option<Protection>> {
+        if self.take_touched(services) {
+            facts.discard_neighbours();
+        }
         let inspected = services.site.local.inspect(&known.id).await?;
         let has_files = inspected.mounts().iter().any(Mount::is_bind);
         let with_files = has_files.then(|| inspected.clone());
-        let inputs = self.inputs(services, known, with_files.as_ref()).await?;
-        let (protection, mut is_lasting) = protect(services, known, inspected).await?;
+        let inputs = self
+            .inputs(services, known, with_files.as_ref(), facts)
+            .await?;
+        let (protection, mut is_lasting) = protect(services, known, inspected, facts).await?;
         // The first check is always repeated, because a program creates its database some time after its start.
         is_lasting &= self.checks.contains_key(&known.id);
         let has_sidecars = services.owners.lock().values().any(|id| *id == known.id);
@@ -177,29 +282,27 @@ impl Deputies {
         services: &Services,
         known: &ContainerSummary,
         inspected: Option<&Container>,
+        facts: &mut SharedFacts,
     ) -> Result<Inputs> {
-        let (site, group) = (&services.site, known.labels().get(labels::GROUP));
-        self.update_surroundings(services).await?;
-        let is_sibling = |other: &&ContainerSummary| {
-            other.is_serving() && other.labels().get(labels::GROUP) == group
-        };
-        let mut siblings = Vec::new();
-        for node in site.nodes().iter() {
-            siblings.extend(node.containers().filter(is_sibling).map(|_| node.address));
-        }
+        let site = &services.site;
+        self.update_surroundings(services, facts).await?;
         let files = async {
             let files = FileBundle::of_container(site, inspected?).await.ok()?;
             Some(store::digest(&json!(files)))
         };
         Ok(Inputs {
-            siblings,
+            siblings: facts.siblings(known),
             addresses: addresses::claimed(site, site.local.node, &known.name),
             surroundings: Arc::clone(&self.surroundings),
             files: files.await,
         })
     }
 
-    async fn update_surroundings(&mut self, services: &Services) -> Result<()> {
+    async fn update_surroundings(
+        &mut self,
+        services: &Services,
+        facts: &mut SharedFacts,
+    ) -> Result<()> {
         let site = &services.site;
         if (self.surveyed.as_ref()).is_some_and(|(time, _)| time.elapsed() < CHECK_INTERVAL / 2) {
             return Ok(());
@@ -207,7 +310,9 @@ impl Deputies {
         let ids = services.inventories.listed_ids();
         let mut references = self.surroundings.references.clone();
         if (self.surveyed.as_ref()).is_none_or(|(_, earlier)| *earlier != ids) {
-            let neighbours = recipe::neighbours(services).await?;
+            // No recipe may be older than the inputs that are recorded for it.
+            facts.discard_neighbours();
+            let neighbours = facts.neighbours(services).await?;
             let all = neighbours.iter().map(|other| &other.dependencies);
             references = all.flat_map(|it| it.references()).cloned().collect();
         }
@@ -229,6 +334,7 @@ async fn protect(
     services: &Services,
     known: &ContainerSummary,
     inspected: Container,
+    facts: &mut SharedFacts,
 ) -> Result<(Option<Protection>, bool)> {
     let is_of_cluster = known.is_placed() || inspected.labels().restarts_on_chosen_node();
     let has_policy = is_of_cluster && inspected.settings().restarts_always();
@@ -238,7 +344,7 @@ async fn protect(
     let (mut protection, mut is_lasting) = (Protection::default(), true);
     let deputies = async {
         check_is_harmless(services, known, &mut is_lasting).await?;
-        find_deputies(services, known, inspected, &mut is_lasting).await
+        find_deputies(services, known, inspected, facts, &mut is_lasting).await
     };
     match deputies.await {
         Ok(deputies) => protection.deputies = deputies,
@@ -259,10 +365,8 @@ async fn check_is_harmless(
 ) -> Result<()> {
     let (site, owners) = (&services.site, services.owners.lock().clone());
     let (nodes, inventory) = (site.nodes(), site.inventory());
-    let sidecars = inventory
-        .containers
-        .values()
-        .filter(|known| owners.get(&known.id) == Some(&owner.id));
+    let sidecars = owners.iter().filter(|(_, id)| **id == owner.id);
+    let sidecars = sidecars.filter_map(|(id, _)| inventory.containers.get(id));
     for known in Vec::from_iter([owner].into_iter().chain(sidecars)) {
         if policy::fails_over(known.labels()) == Ok(Some(true)) {
             continue;
@@ -308,6 +412,7 @@ async fn find_deputies(
     services: &Services,
     known: &ContainerSummary,
     inspected: Container,
+    facts: &mut SharedFacts,
     is_lasting: &mut bool,
 ) -> Result<Vec<NodeAddr>> {
     let (site, nodes) = (&services.site, services.site.nodes());
@@ -321,11 +426,13 @@ async fn find_deputies(
     let mut demands = Demands::of(&inspected.settings());
     demands.architecture = nodes.architecture(site.local.node).to_owned();
     let has_image = site.local.image(inspected.image_id()).await.is_ok();
-    let arrival = Arrival::without_data(services, inspected).await?;
+    let neighbours = facts.neighbours(services).await?;
+    let arrival = Arrival::without_data(services, inspected, &neighbours).await?;
     let sidecars = arrival.recipe.sidecars.iter();
     demands.sidecars = sidecars.map(|own| Demands::of(&own.settings)).collect();
-    let mut hosts = survey::hosts(&services.inventories).await?;
-    fit::sort_as_deputies(&mut hosts, &nodes, known, &demands);
+    let hosts = facts.hosts(services).await?;
+    let mut hosts = Vec::from_iter(hosts.iter());
+    facts.loads().sort(&mut hosts, known, &demands);
     let (mut deputies, mut causes) = (Vec::new(), Vec::new());
     let grace = site.cluster.failover_settings().grace();
     hosts.retain(|host| host.candidate.address != site.local.node);
@@ -346,7 +453,7 @@ async fn find_deputies(
                 *is_lasting = false;
                 deputies.push(node);
             }
-            (Some(engine), None) => match deliver(services, arrival.clone(), engine).await {
+            (Some(engine), None) => match deliver(services, arrival.clone(), engine, facts).await {
                 Ok(()) => deputies.push(node),
                 // The containerd store drops the image of a running container when a build takes its name. The deputy still has its copy.
                 Err(_) if was_deputy && !has_image => deputies.push(node),
@@ -365,12 +472,20 @@ async fn find_deputies(
     }
 }
 
-async fn deliver(services: &Services, arrival: Arrival, deputy: &Engine) -> Result<()> {
-    let arrival = arrival.with_images_on(services, deputy).await?;
+async fn deliver(
+    services: &Services,
+    arrival: Arrival,
+    deputy: &Engine,
+    facts: &mut SharedFacts,
+) -> Result<()> {
+    // After a failure, none of the images counts as sent, because a prune can have removed one.
+    let mut sent = std::mem::take(&mut facts.sent_images);
+    let arrival = arrival.with_images_on(services, deputy, &mut sent).await?;
     let (id, arrival) = (&arrival.recipe.id, json!(arrival));
     let has_recipe = HasRecipe::with(id, store::digest(&arrival));
     if !deputy.ask(has_recipe).await? {
         deputy.ask(StoreRecipe::with(id, &arrival)).await?;
     }
+    facts.sent_images = sent;
     Ok(())
 }

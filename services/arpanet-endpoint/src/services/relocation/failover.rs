@@ -7,7 +7,7 @@ use std::time::Duration;
 use arpanet_core::NodeAddr;
 use tokio::time::Instant;
 
-use super::standby::DiscardRecipe;
+use super::standby::{DiscardRecipe, discard_recipe};
 use crate::docker::ContainerIdBuf;
 use crate::error::{Error, Result};
 use crate::inventory::{Inventories, LostContainer};
@@ -85,11 +85,21 @@ impl Duty for Failover {
                 self.take_over_due(services, node, &live, overdue);
             }
         }
-        if has_quorum {
-            self.forwarding.update(site, &dead).await;
-        }
+        let are_ports_current = has_quorum && self.forwarding.update(site, &dead).await;
         withdraw_failures(&services.inventories).await;
-        Wake::After(pause)
+        // The inventories can show a failure before the cluster logic does.
+        let is_missing = |node: &Node| node.engine.is_none() && node.info().is_some();
+        let is_idle = are_ports_current
+            && self.down_since.is_empty()
+            && self.stopped_engines.is_empty()
+            && !nodes.iter().any(is_missing);
+        match is_idle {
+            true => Wake::PollOnChange {
+                interval: POLL_INTERVAL,
+                limit: None,
+            },
+            false => Wake::After(pause),
+        }
     }
 }
 
@@ -207,7 +217,7 @@ async fn take_over(services: &Services, lost: &ContainerSummary) -> Result<bool>
     let generation = Generation::after(earlier, Order::Failover);
     let successor = Successor::new(generation).create(services, arrival).await?;
     sidecars::take_over(&services.inventories, driver, &site.local, &successor).await?;
-    store::remove(site, Stored::Recipe, &lost.id).await?;
+    discard_recipe(&services.inventories, &lost.id).await?;
     Ok(true)
 }
 

@@ -8,6 +8,7 @@ pub(super) mod deputies;
 pub(crate) mod failover;
 mod members;
 pub(crate) mod moves;
+mod shared_facts;
 pub(crate) mod standby;
 pub(super) mod survey;
 pub(crate) mod transfer;

@@ -17,7 +17,7 @@ use crate::docker::{ContainerId, ContainerIdBuf, PENDING_SUFFIX};
 use crate::error::{Error, Result};
 use crate::inventory::{Inventories, job_runs};
 use crate::model::{AnyContainer, Generation, Order, Place};
-use crate::services::recipe::Arrival;
+use crate::services::recipe::{self, Arrival};
 use crate::services::replacement::driver::Driver;
 use crate::services::replacement::groups::{self, Standing};
 use crate::services::replacement::{readiness, sidecars};
@@ -428,7 +428,10 @@ impl Job {
 pub(crate) async fn send(services: &Services, request: SendContainer) -> Result<Arrival> {
     let inspected = services.site.local.inspect(&request.container).await?;
     let nodes = services.site.nodes();
-    let arrival = Arrival::without_data(services, inspected).await?;
+    let neighbours = recipe::neighbours(services).await?;
+    let arrival = Arrival::without_data(services, inspected, &neighbours).await?;
     let target = nodes.live_engine(request.node)?;
-    arrival.with_images_on(services, target).await
+    arrival
+        .with_images_on(services, target, &mut Default::default())
+        .await
 }

@@ -47,6 +47,13 @@ pub(crate) async fn store_recipe(inventories: &Inventories, request: StoreRecipe
     keep(inventories, &container).await
 }
 
+/// Handles [`DiscardRecipe`].
+pub(crate) async fn discard_recipe(inventories: &Inventories, id: &ContainerId) -> Result<()> {
+    store::remove(&inventories.site, Stored::Recipe, id).await?;
+    inventories.recipe_changes.send_replace(());
+    Ok(())
+}
+
 /// Keeps the images and networks of the stored recipe of a container.
 ///
 /// # Errors
@@ -57,6 +64,8 @@ pub(crate) async fn keep(inventories: &Inventories, id: &ContainerId) -> Result<
         return Ok(());
     };
     let owner = Owner::Recipe(id.to_string());
+    // Also a failed or cancelled call can leave a claim.
+    scopeguard::defer!(inventories.recipe_changes.send_replace(()););
     keepers::keep_networks(inventories, &owner, recipe.network_names()).await?;
     for image in recipe.images() {
         match keepers::keep(inventories, &owner, Some(image), []).await {
@@ -129,6 +138,9 @@ impl Duty for Standby {
             let _ = keepers::release(&services.inventories, &owner).await;
         }
         report_losses(&services.inventories).await;
-        Wake::After(CHECK_INTERVAL)
+        Wake::PollOnChange {
+            interval: CHECK_INTERVAL,
+            limit: (!self.unneeded.is_empty()).then_some(CHECK_INTERVAL),
+        }
     }
 }

@@ -161,7 +161,9 @@ async fn replace(services: &Services, original: &Container, address: NodeAddr) -
         None => name_of_copy(original.name(), &engine.name, address),
     };
     let arrival = Arrival::for_copies(site, original.clone()).await?;
-    let mut arrival = arrival.with_images_on(services, engine).await?;
+    let mut arrival = arrival
+        .with_images_on(services, engine, &mut Default::default())
+        .await?;
     let mut driver = Driver::lock(inventories, ServiceId::Single(name.to_string())).await?;
     let members = driver.settle().await?;
     let recipe = &mut arrival.recipe;

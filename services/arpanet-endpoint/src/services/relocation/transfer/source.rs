@@ -109,7 +109,9 @@ async fn pack(
     target: &Engine,
 ) -> Result<Arrival> {
     let arrival = Arrival::for_transfer(services, inspected, party).await?;
-    arrival.with_images_on(services, target).await
+    arrival
+        .with_images_on(services, target, &mut Default::default())
+        .await
 }
 
 impl Departure {

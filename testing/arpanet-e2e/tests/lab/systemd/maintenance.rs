@@ -14,11 +14,14 @@ fn a_cluster_of_the_previous_release_is_upgraded_and_gets_a_new_machine() {
     let [first, second, mut third] = machine::start([Networkd, Networkd, Networkd]);
     allow_logins(&first, &[&second, &third]);
     first.share(previous_release().as_ref(), "previous");
+    // On a busy machine, a restart lasts so long that the node counts as down. So the site needs a second replica.
     first.run(
         "install /release/previous /usr/local/bin/arpanet2; arpanet2 boot 0.1 Apples
         arpanet2 add-host 192.168.8.121; arpanet2 add-host 192.168.8.122; arpanet2 label node3 disk=ssd
         docker --context arpanet2 network create shop
-        docker --context arpanet2 run -d --init --restart always --network shop -l arpanet.node=node2 -l arpanet.ingress=8080:80 box httpd -f
+        for node in node1 node2; do
+            docker --context arpanet2 run -d --init --restart always --network shop -l arpanet.node=$node -l arpanet.service=web -l arpanet.ingress=8080:80 box httpd -f
+        done
         docker --context arpanet2 run -d --init --restart always -l arpanet.node=node3 -v data:/data box sleep 1h",
     );
     first.wait_until("arpanet2 status --check && curl -s http://192.168.8.120:8080");

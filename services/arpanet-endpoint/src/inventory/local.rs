@@ -12,7 +12,7 @@ use super::downtime::Downtime;
 use super::duplicates::Ranking;
 use super::observation::{Observation, needs_inspection, summary_labels};
 use super::queue::Effect;
-use super::records::Records;
+use super::records::{EncodedStates, Records};
 use super::url_holders::{self, Holders};
 use super::{Inventories, cause, vanished};
 use crate::docker::{
@@ -89,6 +89,7 @@ pub(super) struct LocalInventory {
     pub(super) inventory: Inventory,
     /// The records as they are published. An empty value is unknown.
     pub(super) published: Records,
+    pub(super) encoded_states: EncodedStates,
     /// The disappearances that have not been stored yet.
     pub(super) newly_vanished: Vec<Vanished>,
     /// The holders of URLs that have not been stored yet.

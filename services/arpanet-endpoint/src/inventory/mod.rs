@@ -367,7 +367,11 @@ mod tests {
         for node in stored.nodes.iter().chain(&stored.former) {
             let inventory = records::decode(&node.records);
             assert_eq!(
-                parse(&records::encode(&inventory, &node.records)),
+                parse(&records::encode(
+                    &inventory,
+                    &node.records,
+                    &mut Default::default()
+                )),
                 parse(&node.records)
             );
         }

@@ -430,7 +430,11 @@ pub(super) async fn publish(inventories: &Inventories, local: &mut LocalInventor
     stored.get().apply_to(&mut local.inventory);
     local.inventory.kept_networks = inventories.claims.networks();
     let discovery = inventories.site.cluster.discovery();
-    let records = records::encode(&local.inventory, &local.published);
+    let records = records::encode(
+        &local.inventory,
+        &local.published,
+        &mut local.encoded_states,
+    );
     let published = &mut local.published;
     let mut changes =
         Vec::from_iter(records.iter().filter_map(|(key, value)| {

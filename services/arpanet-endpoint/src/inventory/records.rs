@@ -4,6 +4,7 @@
 //! therefore spread over a few lists, each of which is one record.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use arpanet_core::NodeAddr;
 use arpanet_core::application::StuckRemoval;
@@ -15,8 +16,8 @@ use serde_json::json;
 
 use crate::docker::ContainerIdBuf;
 use crate::model::{
-    AnyContainer, ContainerSummary, DesiredState, EngineInfo, Inventory, LostData, UsedPath,
-    Vanished, VolumeSummary, merge_states, stable_hash,
+    AnyContainer, ContainerSummary, DesiredState, DesiredStates, EngineInfo, Inventory, LostData,
+    UsedPath, Vanished, VolumeSummary, merge_states, stable_hash,
 };
 
 pub(super) const INDEX_KEY: &str = "endpoint/index";
@@ -32,8 +33,47 @@ pub(super) type Records = BTreeMap<String, String>;
 /// The records of all nodes, as discovery has them.
 pub(super) type Published = BTreeMap<(NodeAddr, RecordKey), Record>;
 
-/// The parsed lists of containers, by their keys. A deploy changes few of them at a time.
-pub(super) type ContainerLists = BTreeMap<String, Vec<ContainerSummary>>;
+/// The parsed parts of a node's records. A deploy changes few of them at a time.
+#[derive(Debug, Default)]
+pub(super) struct Parsed {
+    /// The lists of containers, by their keys.
+    containers: BTreeMap<String, Vec<ContainerSummary>>,
+    desired: Option<Arc<DesiredStates>>,
+}
+
+impl Parsed {
+    /// Drops the parts whose records have changed.
+    pub(super) fn forget_changes(&mut self, earlier: &Records, current: &Records) {
+        (self.containers).retain(|key, _| earlier.get(key) == current.get(key));
+        let has_changed = |kind: &&str| !lists(earlier, kind).eq(lists(current, kind));
+        if ["desired", "releases"].iter().any(has_changed) {
+            self.desired = None;
+        }
+    }
+}
+
+/// The records of some desired states. These are most of an inventory, and change less often than its containers.
+#[derive(Debug, Default)]
+pub(super) struct EncodedStates {
+    states: Arc<DesiredStates>,
+    records: Records,
+}
+
+impl EncodedStates {
+    fn update(&mut self, states: &Arc<DesiredStates>) {
+        if Arc::ptr_eq(&self.states, states) {
+            return;
+        }
+        self.states = Arc::clone(states);
+        self.records.clear();
+        for (name, state) in &**states {
+            let (service, releases) = state.split();
+            add_lists(&mut self.records, "desired", [(name, service)]);
+            let releases = releases.map(|part| (name, part));
+            add_lists(&mut self.records, "releases", releases);
+        }
+    }
+}
 
 /// The record that names the other records of a node.
 ///
@@ -73,11 +113,16 @@ impl Step {
 /// Returns no records before the engine has responded once.
 ///
 /// The [`VOLATILE_KINDS`] keep their `earlier` lists even if these become empty, so that most changes leave the index as it is.
-pub(super) fn encode(inventory: &Inventory, earlier: &Records) -> Records {
-    let mut records = Records::new();
+pub(super) fn encode(
+    inventory: &Inventory,
+    earlier: &Records,
+    states: &mut EncodedStates,
+) -> Records {
     let Some(info) = inventory.info.clone() else {
-        return records;
+        return Records::new();
     };
+    states.update(&inventory.desired);
+    let mut records = states.records.clone();
     // As in version 0.1.6, containers without the label of a placement have their own lists.
     let containers = inventory.containers.iter();
     let (placed, others): (Vec<_>, _) = containers.partition(|(_, summary)| summary.is_placed());
@@ -111,11 +156,6 @@ pub(super) fn encode(inventory: &Inventory, earlier: &Records) -> Records {
     add_lists(&mut records, "kept-networks", networks);
     let settled = inventory.settled.iter().map(|id| (id, id));
     add_lists(&mut records, "settled", settled);
-    for (name, state) in &*inventory.desired {
-        let (service, releases) = state.split();
-        add_lists(&mut records, "desired", [(name, service)]);
-        add_lists(&mut records, "releases", releases.map(|part| (name, part)));
-    }
     for key in earlier.keys().filter(|key| is_volatile(key)) {
         records.entry(key.clone()).or_insert(EMPTY_LIST.to_owned());
     }
@@ -135,14 +175,16 @@ fn add_lists(
     items: impl IntoIterator<Item = (impl AsRef<str>, impl Serialize)>,
 ) {
     for (name, item) in items {
-        let item = json!(item).to_string();
+        let item = serde_json::to_string(&item).expect("the keys of an inventory's maps are texts");
         let bucket = stable_hash(name.as_ref()) % BUCKETS;
         for part in 0_u32.. {
             let list = records.entry(format!("{INVENTORY_PREFIX}{kind}/{bucket}/{part}"));
             let list = list.or_default();
             if list.is_empty() || list.len() + item.len() < MAX_RECORD_BYTES {
                 let separator = if list.pop().is_some() { ',' } else { '[' };
-                *list = format!("{list}{separator}{item}]");
+                list.push(separator);
+                list.push_str(&item);
+                list.push(']');
                 break;
             }
         }
@@ -175,25 +217,27 @@ pub(crate) fn published_by(node: NodeAddr, all: &Published) -> Inventory {
 
 /// Builds an inventory from its records, and ignores invalid records.
 pub(super) fn decode(records: &Records) -> Inventory {
-    decode_with(records, &mut ContainerLists::new())
+    decode_with(records, &mut Parsed::default())
 }
 
-/// Same as [`decode`], but skips the lists that are `parsed` already, and adds the others. The caller removes those that have changed.
-pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inventory {
+/// Same as [`decode`], but skips the parts that are `parsed` already, and adds the others.
+pub(super) fn decode_with(records: &Records, parsed: &mut Parsed) -> Inventory {
     let index = records.get(INDEX_KEY);
     let index = index.and_then(|index| serde_json::from_str::<Index>(index).ok());
     for (key, list) in lists(records, "containers").chain(lists(records, "other-containers")) {
-        if !parsed.contains_key(key) {
-            parsed.insert(key.clone(), parse(list));
+        if !parsed.containers.contains_key(key) {
+            parsed.containers.insert(key.clone(), parse(list));
         }
     }
-    let containers = parsed.values().flatten().cloned();
+    let containers = parsed.containers.values().flatten().cloned();
     let paths = items::<UsedPath>(records, "paths");
     let volumes = items::<VolumeSummary>(records, "volumes");
     let stuck_removals = items::<StuckRemoval>(records, "stuck-removals");
     let vanished = items::<Vanished>(records, "vanished");
-    let desired =
-        Vec::from_iter(items::<DesiredState>(records, "desired").chain(items(records, "releases")));
+    let desired = parsed.desired.get_or_insert_with(|| {
+        let parts = items::<DesiredState>(records, "desired").chain(items(records, "releases"));
+        Arc::new(merge_states(&Vec::from_iter(parts)))
+    });
     Inventory {
         info: index.map(|index| index.info),
         containers: by_key(containers, |container| &container.id),
@@ -211,7 +255,7 @@ pub(super) fn decode_with(records: &Records, parsed: &mut ContainerLists) -> Inv
         lost_data: by_key(items::<LostData>(records, "lost-data"), |lost| &lost.id),
         url_holders: items(records, "url-holders").collect(),
         settled: items(records, "settled").collect(),
-        desired: merge_states(&desired).into(),
+        desired: Arc::clone(desired),
     }
 }
 
@@ -236,6 +280,11 @@ fn parse<T: DeserializeOwned>(list: &str) -> Vec<T> {
 mod tests {
     use super::*;
     use crate::docker::{ApiVersion, ApiVersions};
+    use crate::model::ServiceId;
+
+    fn encode(inventory: &Inventory, earlier: &Records) -> Records {
+        super::encode(inventory, earlier, &mut EncodedStates::default())
+    }
 
     fn inventory(volumes: usize) -> Inventory {
         let volume = |number| VolumeSummary {
@@ -317,8 +366,7 @@ mod tests {
         let keys = ["containers/0/0", "containers/0/1", "kept-networks/0/0"];
         let [first, second, networks] = &keys.map(|key| format!("{INVENTORY_PREFIX}{key}"));
         let empty = [first, second, networks].map(|key| (key.clone(), String::new()));
-        let (mut stored, mut parsed) =
-            (encode(&inventory(1), &empty.into()), ContainerLists::new());
+        let (mut stored, mut parsed) = (encode(&inventory(1), &empty.into()), Parsed::default());
         decode_with(&stored, &mut parsed);
         for (key, text, count) in [
             (first, list(&[("1", "web"), ("2", "db")]), 2),
@@ -327,11 +375,33 @@ mod tests {
             (networks, json!(["shop_default"]).to_string(), 2),
             (second, "invalid".to_owned(), 1),
         ] {
+            let earlier = stored.clone();
             stored.insert(key.clone(), text);
-            parsed.remove(key);
+            parsed.forget_changes(&earlier, &stored);
             let inventory = decode_with(&stored, &mut parsed);
             assert_eq!(inventory, decode(&stored));
             assert_eq!(inventory.containers.len(), count);
+        }
+    }
+
+    #[test]
+    fn desired_states_are_parsed_again_only_after_their_change() {
+        let (mut own, mut records) = (inventory(0), Records::new());
+        let (mut encoded, mut parsed) = (EncodedStates::default(), Parsed::default());
+        let mut transmit = |own: &Inventory| {
+            let current = super::encode(own, &records, &mut encoded);
+            parsed.forget_changes(&records, &current);
+            records = current;
+            let received = decode_with(&records, &mut parsed);
+            assert_eq!(received, *own);
+            received.desired
+        };
+        for name in ["shop/web", "shop/db"] {
+            let state = DesiredState::new(&ServiceId::from_name(name));
+            Arc::make_mut(&mut own.desired).insert(name.to_owned(), state);
+            let first = transmit(&own);
+            own.kept_networks.insert(name.to_owned());
+            assert!(Arc::ptr_eq(&first, &transmit(&own)));
         }
     }
 

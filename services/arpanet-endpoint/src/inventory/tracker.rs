@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use super::discovered::Discovered;
 use super::node_files::{self, Backlog, Contents, NodeFiles};
-use super::records::{self, ContainerLists, Records};
+use super::records::{self, Parsed, Records};
 use super::{Inventories, StoredNode, vanished};
 use crate::model::{self, DesiredState, Inventory};
 use crate::transport::{Engine, Node, NodeSource, Nodes, Route};
@@ -45,21 +45,21 @@ struct Tracker {
 struct SeenNode {
     stored: StoredNode,
     inventory: Arc<Inventory>,
-    lists: ContainerLists,
+    parsed: Parsed,
 }
 
 impl SeenNode {
     /// Takes the unchanged lists from an `earlier` version.
     fn new(stored: StoredNode, earlier: Option<&mut Self>) -> Self {
-        let mut lists = ContainerLists::new();
+        let mut parsed = Parsed::default();
         if let Some(earlier) = earlier {
-            lists = std::mem::take(&mut earlier.lists);
-            lists.retain(|key, _| stored.records.get(key) == earlier.stored.records.get(key));
+            parsed = std::mem::take(&mut earlier.parsed);
+            parsed.forget_changes(&earlier.stored.records, &stored.records);
         }
         Self {
-            inventory: Arc::new(records::decode_with(&stored.records, &mut lists)),
+            inventory: Arc::new(records::decode_with(&stored.records, &mut parsed)),
             stored,
-            lists,
+            parsed,
         }
     }
 }
@@ -242,6 +242,9 @@ impl Tracker {
 
     /// Makes sure that the desired states of another node outlast a change of its inventory.
     fn keep_desired_states(&self, node: NodeAddr, old: &Inventory, new: &Inventory) {
+        if Arc::ptr_eq(&old.desired, &new.desired) {
+            return;
+        }
         let is_kept = |copy: &&DesiredState| {
             let later = new.desired.get(copy.name());
             later.is_some_and(|later| later == *copy || later.includes(copy))

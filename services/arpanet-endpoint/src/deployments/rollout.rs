@@ -389,7 +389,7 @@ impl Rollout {
         self.check_changeable(&members)?;
         let situation = Situation {
             members: &members,
-            requested: None,
+            requested: &[],
             verdicts: &BTreeMap::new(),
         };
         if situation.is_settled() {

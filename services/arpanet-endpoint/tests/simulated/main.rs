@@ -5,6 +5,7 @@
 mod access;
 mod applications;
 mod backups;
+mod batches;
 mod builds;
 mod cancellations;
 mod client;

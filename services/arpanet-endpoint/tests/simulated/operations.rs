@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use arpanet_core::ErrorKind;
 use arpanet_core::deployment::{ApplyStage, FailedDeploy, ServiceChange};
+use arpanet_testkit::engine::{Ailment, Container};
 use tokio::time::sleep;
 
 use crate::client::assert_refused;
@@ -478,6 +479,50 @@ async fn an_up_that_continues_an_interrupted_one_is_not_undone() {
         };
         with_programs(cluster, test).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_up_succeeds_if_only_the_inventories_still_have_a_version_that_was_rolled_back() {
+    let cluster = &SimulatedCluster::with_images().await;
+    let web = Spec {
+        starts_first: true,
+        is_constant: true,
+        labels: vec![("arpanet.node", "0.2")],
+        ..Spec::server("web")
+    };
+    let project = vec![Spec::server("worker"), web];
+    let broken = with_flaw(project[1..].to_vec(), "web", Flaw::NeverReady);
+    let until_named = async |suffix: &str| {
+        let is_meant = |own: &Container| own.name.contains(suffix) && own.is_running();
+        while !all(cluster).iter().any(is_meant) {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let test = async {
+        let compose = Compose::new(cluster, 0, false);
+        assert_comes_up(cluster, &compose, &project, 1).await;
+        tokio::select! {
+            _ = compose.up(&broken, 1) => panic!("the deploy has ended too early"),
+            () = until_named(".next-") => {}
+        }
+        let host = &cluster.hosts[cluster.hosts_of("shop-web-1")[0]];
+        let slow = Ailment::Slow(Duration::from_secs(1));
+        host.engine.state().set_ailment(Some(slow));
+        let mut own = host.containers().into_iter();
+        let successor = own.find(|own| own.name.contains(".next-")).unwrap();
+        host.engine.state().set_unhealthy(&successor.id, true);
+        until_named(".failed-").await;
+        // The inventory gets the new name between the list and the first creation.
+        *compose.docker.delay.lock() = Some((2, Duration::from_secs(3)));
+        compose.up(&project, 2).await.unwrap();
+        host.engine.state().set_ailment(None);
+        wait(90).await;
+        assert_eq!(
+            containers(cluster),
+            ["shop-web-1 0 running", "shop-worker-1 2 running"]
+        );
+    };
+    with_programs(cluster, test).await;
 }
 
 #[tokio::test(start_paused = true)]

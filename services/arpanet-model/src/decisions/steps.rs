@@ -27,8 +27,8 @@ pub type Step<'a> = (&'a Member, Action);
 #[derive(Debug, Clone, Copy)]
 pub struct Situation<'a> {
     pub members: &'a [Member],
-    /// The key of the successor whose start a client has requested. Other successors start only if they are [complete](Member::is_complete).
-    pub requested: Option<&'a ContainerKey>,
+    /// The keys of the successors whose start a client has requested. Other successors start only if they are [complete](Member::is_complete).
+    pub requested: &'a [&'a ContainerKey],
     /// The ids of the launched containers, with the reason if they have not become ready.
     pub verdicts: &'a BTreeMap<ContainerIdBuf, Result<(), String>>,
 }
@@ -99,7 +99,7 @@ impl<'a> Situation<'a> {
             && self.next_step().is_none()
     }
 
-    /// Returns the other containers that take the next step at the same time. A rollback has none, and a deploy of Compose only for removals.
+    /// Returns the other containers that take the next step at the same time. A rollback has none. A deploy of Compose has some for removals, and if several starts are requested.
     ///
     /// The first replica of a version is launched alone, so that a broken version gets no further.
     pub fn companions(&self, (first, action): Step<'_>) -> Vec<&'a Member> {
@@ -109,6 +109,7 @@ impl<'a> Situation<'a> {
         let is_rollback = action == Action::Rename(Place::Failed)
             || self.in_place(Place::Failed).next().is_some();
         let is_parallel = (first.is_from_api && first.workload != Workload::GroupMember)
+            || self.requested.len() > 1
             || action == Action::Remove;
         if !is_parallel || is_first_launch || is_rollback {
             return Vec::new();
@@ -215,7 +216,7 @@ impl<'a> Situation<'a> {
     }
 
     fn is_requested(&self, member: &Member) -> bool {
-        self.requested == Some(&member.key)
+        self.requested.contains(&&*member.key)
     }
 
     /// Whether a successor may start now.

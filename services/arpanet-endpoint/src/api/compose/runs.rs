@@ -1,6 +1,6 @@
 //! Knows which runs of Compose are still connected. A run keeps a connection open until it ends, however slow it is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -30,8 +30,8 @@ pub(in crate::api) struct Runs {
     preparations: Arc<Preparations>,
     /// The runs that have reached their project, so that a later inspection of an image is no preparation.
     prepared: Recent<Client>,
-    /// The revision of each service, by a run and the project that it has listed.
-    pub(super) lists: Recent<(Client, String), BTreeMap<ServiceId, String>>,
+    /// The revisions that each service has had during a list, by the run and the project.
+    pub(super) lists: Recent<(Client, String), BTreeSet<(ServiceId, String)>>,
     /// The errors of the runs whose command was undone while they were silent.
     pub(super) undone: Recent<Client, Error>,
     /// The missing members that a run has not got, because no host is free. It must neither remove nor start them.

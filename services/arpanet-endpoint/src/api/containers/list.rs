@@ -157,11 +157,13 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     let (mut filters, has_all) = (request.query.filters(), request.query.is_true("all"));
     let (count, viewer) = (filters.0.len(), Viewer::of(&request, &filters, has_all));
     let client = Client::of(&request);
-    if let Some(project) =
-        command::project_of(&filters).filter(|_| viewer == Viewer::Compose || client.is_compose())
+    let project = command::project_of(&filters).map(str::to_owned);
+    let can_act = viewer == Viewer::Compose && client.is_compose();
+    let precedes_starts = can_act && command::precedes_starts(&filters);
+    if let Some(project) = &project
+        && (viewer == Viewer::Compose || client.is_compose())
     {
-        let can_act = viewer == Viewer::Compose && client.is_compose();
-        if can_act && command::precedes_starts(&filters) {
+        if precedes_starts {
             Box::pin(api.commands.begin_starts(project, client)).await?;
         }
         api.commands.prepare_list(project, client, can_act).await;
@@ -269,6 +271,12 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     }
     viewer.apply(&nodes, &mut containers);
     containers.truncate(limit.unwrap_or(usize::MAX));
+    if let Some(project) = project.filter(|_| can_act) {
+        api.commands.note_shown(&project, client, &containers);
+        if precedes_starts {
+            (api.commands).note_coming_starts(&project, client, &containers);
+        }
+    }
     let listed = containers.into_iter().map(|container| container.json);
     Ok(response::ok(&listed.collect()))
 }

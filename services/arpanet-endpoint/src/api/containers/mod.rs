@@ -10,8 +10,10 @@ mod ports;
 mod prune;
 mod vanished;
 
+use std::future::ready;
 use std::sync::Arc;
 
+use futures_util::{StreamExt, stream};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -21,7 +23,7 @@ use super::compose::command::starts;
 use super::images::containers::translate_inspected;
 use super::networks::ids;
 use super::{Client, DockerApi, compose};
-use crate::docker::{Container, ContainerName, Json, Status, is_stop_signal};
+use crate::docker::{Container, ContainerId, ContainerName, Json, Status, is_stop_signal};
 use crate::error::{Fault, Result};
 use crate::files::{copies, uploads};
 use crate::inventory::{Deferred, Found, Inventories};
@@ -39,6 +41,9 @@ use crate::transport::{
 const CHANGES: [&str; 9] = [
     "exec", "kill", "pause", "rename", "restart", "start", "stop", "unpause", "update",
 ];
+
+/// Limits the concurrent starts of a batch.
+const STARTS_PER_ENGINE: usize = 2;
 
 /// Handles `/containers/PATH`.
 pub(super) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<Response> {
@@ -63,9 +68,34 @@ pub(super) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
         ("DELETE", ..) if !path.contains("/checkpoints/") => {
             call_in_command(api, path, "", request).await
         }
+        (_, _, Some((reference, "start"))) => start_with_batch(api, reference, request).await,
         (_, _, Some((reference, action))) => call_in_command(api, reference, action, request).await,
         _ => proxy::forward(site, &site.local, request).await,
     }
+}
+
+/// Handles a start. One of Compose can join a batch, or repeat the requests of one.
+async fn start_with_batch(api: &DockerApi, reference: &str, request: Request) -> Result<Response> {
+    let client = Client::of(&request);
+    let Some(batch) = api.commands.join_batch(ContainerId::new(reference), client) else {
+        api.commands.check(reference, client).await?;
+        return Ok(response::done());
+    };
+    let limit = STARTS_PER_ENGINE * api.services.site.nodes().engines().count().max(1);
+    let [first_starts, successors] = [batch.first_starts, batch.successors].map(|ids| {
+        let repetitions = Vec::from_iter(ids.into_iter().map(|id| {
+            let mut repeated = request.head();
+            repeated.path = format!("/containers/{id}/start");
+            Box::pin(async move { call_in_command(api, id.as_str(), "start", repeated).await })
+        }));
+        // No request is cancelled after an error, because that could interrupt the undo.
+        let results = stream::iter(repetitions).buffer_unordered(limit);
+        results.fold(Ok(()), |all: Result<()>, own| ready(all.and(own.map(drop))))
+    });
+    let own = Box::pin(call_in_command(api, reference, "start", request));
+    let (response, others) = tokio::join!(own, first_starts);
+    let response = others.and(response)?;
+    successors.await.map(|()| response)
 }
 
 /// Same as [`call`]. If the request is a step of Compose, its failure undoes the [command](compose::command), and ends the further steps.
@@ -342,6 +372,7 @@ async fn restart(
         inventories,
         engine.node,
         successor,
+        Vec::new(),
         async { Ok(()) },
         || Ok(false),
     );

@@ -64,7 +64,7 @@ fn take_snapshot(site: &Site, service: &ServiceId) -> ServiceSnapshot {
 fn can_need_step((members, _): &ServiceSnapshot) -> bool {
     let situation = Situation {
         members,
-        requested: None,
+        requested: &[],
         verdicts: &BTreeMap::new(),
     };
     situation.next_step().is_some() || members.iter().any(|member| member.is_lost)

@@ -59,7 +59,7 @@ impl Service {
         while self.steps < limit {
             let situation = Situation {
                 members: &self.members,
-                requested: requested.map(ContainerKey::new),
+                requested: &Vec::from_iter(requested.map(ContainerKey::new)),
                 verdicts: &verdicts,
             };
             let Some((member, action)) = situation.next_step() else {
@@ -149,7 +149,7 @@ fn a_replica_that_breaks_during_the_deploy_rolls_it_back() {
     service.members[1].is_broken = true;
     let situation = Situation {
         members: &service.members,
-        requested: Some(ContainerKey::new("1v2")),
+        requested: &[ContainerKey::new("1v2")],
         verdicts: &BTreeMap::new(),
     };
     let expected = (&service.members[1], Action::Rename(Place::Failed));

@@ -3,7 +3,7 @@
 //! The command owns the project from its first creation, while its client is present, and during its undo. Compose has listed the
 //! containers before that, and acts on that list. So its run fails if another deploy has changed them in between.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::journal::{Journal, QUIET_TIME};
 use super::{Command, Commands};
 use crate::api::compose::Client;
-use crate::docker::{Labels, labels};
+use crate::docker::{Container, Labels, Status, labels};
 use crate::error::{Error, Result};
 use crate::model::{AnyContainer, Caller, ContainerSummary, OperationKind, Place, ServiceId};
 use crate::services::operations::{self, Claimant, preemption_key, wait_for_turn};
@@ -22,9 +22,18 @@ use crate::transport::{LocalLock, Ownership, RECONNECTION_TIME};
 /// How long the list of an `up` waits for another deploy. `compose run` sends the same list, and a deploy can be waiting for that.
 const LIST_PATIENCE: Duration = Duration::from_secs(30);
 
+fn latest_of_each_service<'a, C: AnyContainer>(
+    containers: impl Iterator<Item = &'a C>,
+) -> BTreeMap<ServiceId, &'a C> {
+    let mut all = Vec::from_iter(containers);
+    all.sort_by_key(|own| own.placed_at());
+    let with_service = |own: &'a C| Some((own.managed_service()?, own));
+    all.into_iter().filter_map(with_service).collect()
+}
+
 impl Commands {
     /// Returns the revision of the latest container of each service of Compose.
-    fn revisions(&self, project: &str) -> BTreeMap<ServiceId, String> {
+    fn revisions(&self, project: &str) -> BTreeSet<(ServiceId, String)> {
         let nodes = self.inventories.site.nodes();
         let is_listed = |known: &&ContainerSummary| {
             known.labels().get(labels::PROJECT) == project
@@ -32,12 +41,10 @@ impl Commands {
                 && !known.labels().is_applied()
                 && [Place::Current, Place::Next].contains(&known.place())
         };
-        let mut all = Vec::from_iter(nodes.containers().filter(is_listed));
-        all.sort_by_key(|known| known.placed_at());
-        let revisions = all
-            .iter()
-            .filter_map(|known| Some((known.managed_service()?, known.revision())));
-        revisions.collect()
+        let latest = latest_of_each_service(nodes.containers().filter(is_listed));
+        (latest.into_iter())
+            .map(|(service, known)| (service, known.revision()))
+            .collect()
     }
 
     /// Lets the list of an `up` show the result of the deploy that is under way, unless that takes long.
@@ -52,9 +59,21 @@ impl Commands {
     /// Notes what a run of Compose is about to list.
     pub(super) fn note_list(&self, project: &str, client: Client) {
         if client.trace_id().is_some() {
-            self.runs
-                .lists
-                .insert((client, project.to_owned()), self.revisions(project));
+            let revisions = self.revisions(project);
+            (self.runs.lists).insert((client, project.to_owned()), revisions);
+        }
+    }
+
+    /// Adds the started versions in a run's list. The inventories can still have had a successor that was just rolled back.
+    pub(in crate::api) fn note_shown(&self, project: &str, client: Client, shown: &[Container]) {
+        let key = (client, project.to_owned());
+        if let Some(mut revisions) = self.runs.lists.get(&key) {
+            for (service, latest) in latest_of_each_service(shown.iter()) {
+                if latest.status() != Status::Created {
+                    revisions.insert((service, latest.revision()));
+                }
+            }
+            self.runs.lists.insert(key, revisions);
         }
     }
 
@@ -64,7 +83,7 @@ impl Commands {
             return Ok(());
         };
         let mut present = self.revisions(project).into_iter();
-        match present.find(|(service, revision)| listed.get(service) != Some(revision)) {
+        match present.find(|revision| !listed.contains(revision)) {
             None => Ok(()),
             Some((service, _)) => {
                 let message = format!(

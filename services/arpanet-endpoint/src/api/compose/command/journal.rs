@@ -199,8 +199,10 @@ pub(super) struct Journal {
     pub(super) listeners: BTreeMap<ContainerNameBuf, BTreeSet<u16>>,
     /// The keys of the containers whose start has been requested.
     pub(super) requested: BTreeSet<ContainerKeyBuf>,
-    /// The keys of those that have started without a deploy.
+    /// The keys of those that have started without a deploy, or whose deploy has passed.
     pub(super) started: BTreeSet<ContainerKeyBuf>,
+    /// The keys of the successors in each [batch](super::batch), by the key of the one whose deploy includes them.
+    pub(super) batches: BTreeMap<ContainerKeyBuf, Vec<ContainerKeyBuf>>,
     /// The errors of the sidecars that could not start, by their keys.
     pub(super) refused: BTreeMap<ContainerKeyBuf, String>,
     /// The deploys that are under way, each with its service, by the keys of their containers.

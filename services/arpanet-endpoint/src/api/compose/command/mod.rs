@@ -2,13 +2,15 @@
 //!
 //! Compose stops and removes the old containers before it starts any new one, and starts nothing more after an error. So the endpoint keeps
 //! a [`journal`], only sets those containers [aside](crate::services::aside), and can [`undo`] that. [`starts`] keeps a deploy from
-//! delaying the other services, and a [`deferral`] lets the leader of a group go last. The [`orphans`] of a renamed service stay until its [`takeover`], and [`readers`] pause an undo.
+//! delaying the other services. A [`batch`] lets replicas start together, and a [`deferral`] lets the leader of a group go last.
+//! The [`orphans`] of a renamed service stay until its [`takeover`], and [`readers`] pause an undo.
 //!
 //! A command that deploys must [`claim`] its project. After a [`failure`], all services return to the current release.
 //!
 //! Compose reports no result. A command has failed if a request has, or if its client leaves before it has started all containers, or
 //! while one that it waits for is not ready. If the entry node loses the journal, another one [recovers](recovery) it from the containers.
 
+mod batch;
 mod claim;
 mod deferral;
 mod ending;

@@ -7,6 +7,7 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::batch::Starts;
 use super::journal::Journal;
 use super::{Command, POLL_INTERVAL, Step, UNDO_TIMEOUT, ending};
 use crate::api::compose::Client;
@@ -15,7 +16,8 @@ use crate::docker::{Container, Labels, labels};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::AnyContainer;
-use crate::services::Services;
+use crate::services::{Services, aside};
+use crate::transport::Recent;
 
 fn is_replica(all_labels: Labels<'_>) -> bool {
     !all_labels.get(labels::PROJECT).is_empty()
@@ -48,6 +50,7 @@ pub(crate) struct Commands {
     pub(super) inventories: Arc<Inventories>,
     by_project: Mutex<BTreeMap<String, Arc<Command>>>,
     beginning: Mutex<()>,
+    pub(super) starts: Recent<Client, Arc<Mutex<Starts>>>,
     pub(in crate::api) runs: Arc<Runs>,
 }
 
@@ -57,6 +60,7 @@ impl Commands {
             inventories: Arc::clone(&services.inventories),
             by_project: Mutex::default(),
             beginning: Mutex::default(),
+            starts: Recent::new(aside::MAX_AGE),
             runs: Arc::new(Runs::new(Arc::clone(&services.preparations))),
             services,
         }
@@ -285,6 +289,7 @@ impl Commands {
 
     /// Notes a command in a container, which can be a `post_start` hook.
     pub(in crate::api) fn note_exec(&self, container: &Container, client: Client, id: &str) {
+        self.note_hook(container, client);
         let has_started_it = |journal: &Journal| {
             journal.has_run(client)
                 && journal.has_client()

@@ -306,10 +306,12 @@ impl Command {
                 };
                 let inventories = Arc::clone(&self.inventories);
                 let (successor, is_deferred) = (container.clone(), || self.is_deferred(&container));
+                let batch = self.journal.lock().batches.get(container.key()).cloned();
                 groups::deploy(
                     inventories,
                     engine.node,
                     successor,
+                    batch.unwrap_or_default(),
                     precondition,
                     is_deferred,
                 )

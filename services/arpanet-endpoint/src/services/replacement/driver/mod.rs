@@ -16,7 +16,7 @@ use super::launch::Verdict;
 use super::listing::{self, Listing};
 use super::members;
 use crate::decisions::steps::{Action, Situation};
-use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKey};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, Member, Order, Place, ServiceId};
@@ -29,7 +29,7 @@ const RETRY_TIME: Duration = Duration::from_secs(15);
 
 /// Starts an inspected successor, and returns the containers of its service when it has its name and the traffic. The last one of a service also ends the deploy.
 ///
-/// `precondition` runs first, while no node can give the successor traffic. Its error causes a rollback.
+/// The successors with the keys in `batch` start beside it. `precondition` runs first, while no node can give the successor traffic. Its error causes a rollback.
 ///
 /// # Errors
 /// After a rollback, with the cause. [`Unavailable`](crate::error::Fault::Unavailable) if its node stays unreachable.
@@ -37,6 +37,7 @@ pub(super) async fn deploy(
     inventories: &Inventories,
     node: NodeAddr,
     successor: &Container,
+    batch: Vec<ContainerKeyBuf>,
     precondition: impl Future<Output = Verdict>,
 ) -> Result<Vec<Member>> {
     let mut driver = Driver::lock(inventories, successor.unit()).await?;
@@ -44,7 +45,10 @@ pub(super) async fn deploy(
         driver.verdicts.insert(successor.id().to_owned(), verdict);
     }
     let successors = [Member::live(node, successor)];
-    driver.inspected = Some(successors[0].clone());
+    if batch.is_empty() {
+        driver.inspected = Some(successors[0].clone());
+    }
+    driver.batch = batch;
     driver.roll_out(&successors).await
 }
 
@@ -72,6 +76,8 @@ pub(crate) struct Driver<'a> {
     listing: Listing,
     /// A successor that a client starts. Its own steps need only the inventories, which saves a list of each engine for each replica.
     inspected: Option<Member>,
+    /// The keys of further successors whose start that client has requested.
+    batch: Vec<ContainerKeyBuf>,
     /// See [`Situation`].
     verdicts: BTreeMap<ContainerIdBuf, Verdict>,
     failure: Option<Failure>,
@@ -93,6 +99,7 @@ impl<'a> Driver<'a> {
             lease,
             listing: Listing::default(),
             inspected: None,
+            batch: Vec::new(),
             verdicts: BTreeMap::new(),
             failure: None,
             observer: None,
@@ -147,7 +154,7 @@ impl<'a> Driver<'a> {
 
     /// Ends the replacement that is under way, for a client that requests no start. A rollback is no error here.
     pub(crate) async fn settle(&mut self) -> Result<Vec<Member>> {
-        let members = self.run(Some(ContainerKey::new(""))).await;
+        let members = self.run(Some(&[])).await;
         self.failure = None;
         self.verdicts.clear();
         members
@@ -161,8 +168,10 @@ impl<'a> Driver<'a> {
         self.listing
             .expected
             .extend(successors.iter().map(|successor| successor.node));
-        let requested = (successors.first()).map_or(ContainerKey::new(""), |first| &first.key);
-        let members = self.run(Some(requested)).await?;
+        let batch = std::mem::take(&mut self.batch);
+        let first = successors.first().map(|first| &first.key);
+        let requested = Vec::from_iter(first.into_iter().chain(&batch).map(|key| &**key));
+        let members = self.run(Some(&requested)).await?;
         for successor in successors {
             match (&self.failure, find_current(&members, &successor.key)) {
                 (None, Some(_)) => {}
@@ -195,7 +204,7 @@ impl<'a> Driver<'a> {
     pub(crate) async fn take_over(mut self, engine: &Engine, id: &ContainerId) -> Result<()> {
         self.listing.expected.insert(engine.node);
         let key = self.enlist(engine, id).await?.key;
-        let members = self.run(Some(&key)).await?;
+        let members = self.run(Some(&[&*key])).await?;
         match &self.failure {
             _ if find_current(&members, &key).is_some() => Ok(()),
             Some(failure) => Err(Error {
@@ -208,8 +217,8 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Returns the containers after the last step. See [`Situation`] for `requested`.
-    pub(super) async fn run(&mut self, requested: Option<&ContainerKey>) -> Result<Vec<Member>> {
+    /// Returns the containers after the last step. See [`Situation`] for `requested`, which is `None` without a client.
+    pub(super) async fn run(&mut self, requested: Option<&[&ContainerKey]>) -> Result<Vec<Member>> {
         let (mut failing_since, mut is_thorough, mut has_inspected_all) = (None, false, false);
         self.listing.forget();
         let (inspected, mut is_monitored) = (self.inspected.take(), false);
@@ -226,7 +235,7 @@ impl<'a> Driver<'a> {
             let verdicts = &self.verdicts.clone();
             let situation = Situation {
                 members: &members,
-                requested,
+                requested: requested.unwrap_or_default(),
                 verdicts,
             };
             let step = situation.next_step();
@@ -313,7 +322,7 @@ impl<'a> Driver<'a> {
         &self,
         member: &Member,
         members: &[Member],
-        requested: Option<&ContainerKey>,
+        requested: Option<&[&ContainerKey]>,
     ) -> bool {
         let mut later = members
             .iter()

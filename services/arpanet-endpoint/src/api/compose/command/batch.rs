@@ -1,0 +1,155 @@
+//! Starts the further replicas of a service together, after its first one has passed.
+//!
+//! Compose requests the start of a replica only after the response for the previous one, and uploads its secrets just before.
+//! So these requests get their responses at once, and form a *batch*. The last start of the service repeats them, and has their result.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::Commands;
+use super::journal::{Journal, Part};
+use crate::api::compose::Client;
+use crate::docker::{Container, ContainerId, ContainerIdBuf, Status, labels};
+use crate::model::{AnyContainer, Generation, Order, Workload, stores_data};
+
+/// The starts of one run of Compose. They outlast its command, because each batched start must be repeated. The ids are those of its list.
+#[derive(Debug, Default)]
+pub(super) struct Starts {
+    /// The new containers whose start the run has yet to request.
+    coming: BTreeMap<ContainerIdBuf, Part>,
+    batched: Vec<(ContainerIdBuf, Part)>,
+    /// The containers whose starts have joined no batch.
+    unbatched: Vec<Part>,
+    /// The services in whose containers the run has executed a `post_start` hook. That needs a running container.
+    with_hooks: BTreeSet<String>,
+}
+
+/// The ids of the containers whose requests a start must repeat.
+#[derive(Debug, Default)]
+pub(in crate::api) struct Batch {
+    /// These replace no container, and start at the same time.
+    pub(in crate::api) first_starts: Vec<ContainerIdBuf>,
+    /// The deploy of the last successor includes these. Their repeated requests confirm that afterwards.
+    pub(in crate::api) successors: Vec<ContainerIdBuf>,
+}
+
+fn generation_of(part: &Part) -> Option<u64> {
+    Generation::of(part.labels()).map(|own| own.number)
+}
+
+impl Starts {
+    /// Whether another replica of a container's version has passed its start, and has got no hook.
+    fn has_passed_peer(&self, journal: &Journal, part: &Part) -> bool {
+        let has_passed = |other: &Part| {
+            other.service() == part.service()
+                && generation_of(other) == generation_of(part)
+                && journal.started.contains(other.key())
+        };
+        self.unbatched.iter().any(has_passed) && !self.with_hooks.contains(part.service())
+    }
+}
+
+impl Journal {
+    /// Whether a new container needs no other one, and no container is down until its start.
+    fn can_batch(&self, new: &Part) -> bool {
+        let own = new.labels();
+        let is_harmless = match Generation::of(own) {
+            Some(generation) => [Order::Deploy, Order::DeployAdded].contains(&generation.order),
+            None => !self.stopped.contains_key(&new.replica) && !self.takes_over(new),
+        };
+        is_harmless
+            && !stores_data(&new.settings.mounts(), own)
+            && own.membership().is_none()
+            && !Workload::of(own).has_derived()
+            && new.settings.owner().is_none()
+            && self.sidecars_of(new.service()).next().is_none()
+    }
+
+    /// Lets the deploy of the `last` successor of a service include others.
+    fn add_to_deploy(&mut self, last: &Part, others: &[(ContainerIdBuf, Part)]) {
+        let keys = Vec::from_iter(others.iter().map(|(_, own)| own.key().to_owned()));
+        self.requested.extend(keys.iter().cloned());
+        self.first_starts.extend(keys.iter().cloned());
+        self.batches.insert(last.key().to_owned(), keys);
+    }
+}
+
+impl Commands {
+    /// Notes the list on which a run of Compose bases its starts. It requests one for each replica of a service that does not run.
+    pub(in crate::api) fn note_coming_starts(
+        &self,
+        project: &str,
+        client: Client,
+        shown: &[Container],
+    ) {
+        let has_batch =
+            (self.starts.get(&client)).is_some_and(|own| !own.lock().batched.is_empty());
+        // Runs without a trace id look alike.
+        if has_batch || client.trace_id().is_none() {
+            return;
+        }
+        let mut starts = Starts::default();
+        if let Some(command) = self.of_run(project, client) {
+            let journal = command.journal.lock();
+            for listed in shown.iter().filter(|own| own.status() == Status::Created) {
+                if let Some(new) = journal.created.iter().find(|new| new.key() == listed.key()) {
+                    starts.coming.insert(listed.id().to_owned(), new.clone());
+                }
+            }
+        }
+        self.starts.insert(client, Arc::new(Mutex::new(starts)));
+    }
+
+    pub(super) fn note_hook(&self, container: &Container, client: Client) {
+        if let Some(starts) = self.starts.get(&client) {
+            let service = container.labels().get(labels::SERVICE);
+            starts.lock().with_hooks.insert(service.to_owned());
+        }
+    }
+
+    /// Notes the request for a start. Returns `None` if that has joined a batch, and otherwise the batch that it ends.
+    pub(in crate::api) fn join_batch(&self, id: &ContainerId, client: Client) -> Option<Batch> {
+        let mut batch = Batch::default();
+        let Some(shared) = self.starts.get(&client) else {
+            return Some(batch);
+        };
+        let mut starts = shared.lock();
+        let Some(part) = starts.coming.remove(id) else {
+            return Some(batch);
+        };
+        if starts.coming.is_empty() {
+            self.starts.remove(&client);
+        } else {
+            self.starts.insert(client, Arc::clone(&shared));
+        }
+        let command = self.of_run(part.labels().get(labels::PROJECT), client);
+        let mut journal = command.as_ref().map(|own| own.journal.lock());
+        let is_peer = |other: &Part| other.service() == part.service();
+        if starts.coming.values().any(is_peer) {
+            if let Some(journal) = &mut journal
+                && journal.can_batch(&part)
+                && starts.has_passed_peer(journal, &part)
+            {
+                journal.last_activity.renew();
+                starts.batched.push((id.to_owned(), part));
+                return None;
+            }
+            starts.unbatched.push(part);
+            return Some(batch);
+        }
+        let peers = starts.batched.extract_if(.., |(_, other)| is_peer(other));
+        let (successors, others): (Vec<_>, Vec<_>) =
+            peers.partition(|(_, other)| generation_of(other).is_some());
+        if let Some(journal) = &mut journal
+            && journal.can_batch(&part)
+            && generation_of(&part).is_some()
+        {
+            journal.add_to_deploy(&part, &successors);
+        }
+        batch.successors = Vec::from_iter(successors.into_iter().map(|(id, _)| id));
+        batch.first_starts = Vec::from_iter(others.into_iter().map(|(id, _)| id));
+        Some(batch)
+    }
+}

@@ -1,0 +1,170 @@
+//! After the first replica of a version has passed, the others of a deploy by Compose start together.
+
+use std::time::Duration;
+
+use arpanet_testkit::engine::{Container, Host};
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::client::{assert_refused, id};
+use crate::cluster::{SimulatedCluster, wait};
+use crate::compose::{Compose, Spec, text, with_programs};
+use crate::deploys::containers;
+use crate::projects::{all, assert_comes_up, assert_runs};
+
+fn project(replicas: usize) -> [Spec; 1] {
+    [Spec {
+        replicas,
+        ..Spec::server("web")
+    }]
+}
+
+async fn with_first_version(replicas: usize) -> SimulatedCluster {
+    let cluster = SimulatedCluster::with_images().await;
+    let (compose, project) = (Compose::new(&cluster, 0, false), project(replicas));
+    with_programs(&cluster, assert_comes_up(&cluster, &compose, &project, 1)).await;
+    cluster
+}
+
+/// Returns the number of each host's successors that run, and lack their replica's name.
+fn launched(cluster: &SimulatedCluster) -> Vec<usize> {
+    Vec::from_iter(cluster.hosts.iter().map(|host| {
+        let mut own = host.containers();
+        own.retain(|own| own.is_running() && own.name.contains(".next-"));
+        own.len()
+    }))
+}
+
+/// Creates the second version, and returns the ids in the list on which Compose bases its starts.
+async fn create(compose: &Compose, project: &[Spec]) -> Vec<String> {
+    compose.create(project, 2).await.unwrap();
+    let filter = [
+        "com.docker.compose.project=shop",
+        "com.docker.compose.oneoff=False",
+    ];
+    let listed = compose.docker.list(json!({"label": filter})).await;
+    Vec::from_iter(listed.iter().map(|own| id(own).to_owned()))
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_replica_starts_alone_and_then_two_on_each_host() {
+    for is_version_5 in [false, true] {
+        let (cluster, project) = (&with_first_version(12).await, project(12));
+        let compose = Compose::new(cluster, 1, is_version_5);
+        let mut most = 0;
+        let watch = async {
+            loop {
+                let counts = launched(cluster);
+                let total = counts.iter().sum::<usize>();
+                let has_passed = (all(cluster).iter())
+                    .any(|own| text(own, "version") == "2" && !own.name.contains(".next-"));
+                assert!(has_passed || total <= 1, "{counts:?}");
+                assert!(counts.iter().all(|count| *count <= 2), "{counts:?}");
+                most = most.max(total);
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::select! {
+            result = with_programs(cluster, compose.up(&project, 2)) => result.unwrap(),
+            never = watch => never,
+        }
+        assert!(most >= 5, "{most}");
+        // The last start returns only when all replicas have their names.
+        let mut expected = Vec::from_iter((1..=12).map(|it| format!("shop-web-{it} 2 running")));
+        expected.sort();
+        assert_eq!(containers(cluster), expected);
+        wait(10).await;
+        assert_eq!(cluster.release_lines(2).await[0], "2 Changed web");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_fails_after_its_start_has_returned_fails_the_up() {
+    let (cluster, project) = (&with_first_version(6).await, project(6));
+    let compose = Compose::new(cluster, 0, false);
+    let test = async {
+        let ids = create(&compose, &project).await;
+        for own in &ids[..5] {
+            compose.docker.act("start", own).await.unwrap();
+        }
+        let crash = async {
+            let is_running = |host: &&Host| {
+                (host.containers().iter()).any(|own| own.id == ids[2] && own.is_running())
+            };
+            loop {
+                if let Some(host) = cluster.hosts.iter().find(is_running) {
+                    return host.engine.state().exit(&ids[2], 3);
+                }
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        let (result, ()) = tokio::join!(compose.docker.act("start", &ids[5]), crash);
+        assert_refused(result, &["shop/web was rolled back", "code 3"]);
+        wait(10).await;
+        assert_runs(cluster, &project[0], Some(1), "after the rollback");
+    };
+    with_programs(cluster, test).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_up_that_ends_before_its_last_start_is_undone_unless_another_continues() {
+    for is_continued in [false, true] {
+        let (cluster, project) = (&with_first_version(6).await, project(6));
+        let compose = Compose::new(cluster, 0, false);
+        let test = async {
+            for own in &create(&compose, &project).await[..4] {
+                compose.docker.act("start", own).await.unwrap();
+            }
+            if is_continued {
+                compose.up(&project, 2).await.unwrap();
+            }
+            wait(90).await;
+            let version = if is_continued { 2 } else { 1 };
+            assert_runs(cluster, &project[0], Some(version), "after the pause");
+        };
+        with_programs(cluster, test).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_start_of_a_first_up_starts_the_others_and_has_their_error() {
+    for has_error in [false, true] {
+        let (cluster, project) = (&SimulatedCluster::with_images().await, project(5));
+        let compose = Compose::new(cluster, 0, false);
+        let ids = create(&compose, &project).await;
+        let running = || all(cluster).iter().filter(|own| own.is_running()).count();
+        for own in &ids[..4] {
+            compose.docker.act("start", own).await.unwrap();
+            assert_eq!(running(), 1);
+        }
+        if has_error {
+            cluster.docker(1).remove(&ids[2], "").await.unwrap();
+            assert_refused(compose.docker.act("start", &ids[4]).await, &[&ids[2]]);
+        } else {
+            compose.docker.act("start", &ids[4]).await.unwrap();
+            assert_eq!(running(), 5);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_replica_runs_when_compose_executes_its_hook() {
+    let (cluster, project) = (&with_first_version(4).await, project(4));
+    let compose = Compose::new(cluster, 0, false);
+    let test = async {
+        for own in create(&compose, &project).await {
+            compose.docker.act("start", &own).await.unwrap();
+            let is_ready =
+                |it: &Container| it.id == own && it.is_running() && !it.name.contains(".next-");
+            assert!(all(cluster).iter().any(is_ready), "{own}");
+            let (line, hook) = (
+                format!("POST /containers/{own}/exec"),
+                json!({"Cmd": ["a"]}),
+            );
+            let exec = compose.docker.send_with(&line, &hook).await.unwrap();
+            let line = format!("GET /exec/{}/json", id(&exec));
+            compose.docker.send(&line).await.unwrap();
+        }
+    };
+    with_programs(cluster, test).await;
+}

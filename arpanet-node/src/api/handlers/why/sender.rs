@@ -51,7 +51,12 @@ impl Sender {
             .ok_or_else(|| unknown_sender(text, container.is_some()))?;
         let is_host = ip == local_node.overlay();
         if !is_host && let Ok(runtime) = cluster.runtime() {
-            let containers = runtime.list().await?;
+            // A list inspects each container, so only an address without a claim needs it.
+            let containers = match state.snapshot.claims.get(&ip) {
+                Some(claim) if claim.node != local_node => Vec::new(),
+                Some(claim) if let Ok(one) = runtime.inspect(&claim.container).await => vec![one],
+                _ => runtime.list().await?,
+            };
             let has_ip = |one: &&Container| is_running(one) && addresses(state, one).contains(&ip);
             if let Some(container) = containers.iter().find(has_ip) {
                 return Self::of_container(state, container, Some(ip));

@@ -327,11 +327,7 @@ fn open_gossip(
         .advertise(node.advertise)
         .with_fixed_key(node.settings.requires_fixed_key());
     let gossip = GossipDiscovery::new(config, identity.secret(), Arc::clone(&datagrams))?;
-    let gossip = Arc::new(
-        gossip
-            .with_own_thread()
-            .with_state_file(paths.gossip_file()),
-    );
+    let gossip = Arc::new(gossip.with_state_file(paths.gossip_file()));
     let peer_search = PeerSearch::open(paths, node, Arc::clone(&gossip), datagrams)?;
     Ok((gossip, Arc::new(peer_search)))
 }

@@ -24,7 +24,6 @@ use tokio::sync::watch;
 use crate::config::GossipConfig;
 use crate::discovery_view::{encode_instance, instance_key, record_key};
 use crate::engine::{GossipEngine, OperationId, RejectionCounters};
-use crate::executor::Executor;
 use crate::running_gossip::RunningGossip;
 use crate::state_file::StateFile;
 
@@ -42,7 +41,6 @@ pub struct GossipDiscovery {
     key: Secret<32>,
     transport: Arc<dyn DatagramTransport>,
     file: Option<StateFile>,
-    executor: Executor,
     #[debug(skip)]
     running: Mutex<Option<Arc<RunningGossip>>>,
     /// Held during `start`, `stop` and `leave`.
@@ -65,7 +63,6 @@ impl GossipDiscovery {
             key,
             transport,
             file: None,
-            executor: Executor::Runtime,
             running: Mutex::new(None),
             start_stop_lock: tokio::sync::Mutex::new(()),
         })
@@ -78,15 +75,6 @@ impl GossipDiscovery {
     #[must_use]
     pub fn with_state_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.file = Some(StateFile::new(file.into()));
-        self
-    }
-
-    /// Handles datagrams and timers on a thread of their own, instead of the caller's Tokio runtime.
-    ///
-    /// Busy tasks then delay no probe, and an idle node wakes less often. Do not combine this with Tokio's paused clock.
-    #[must_use]
-    pub const fn with_own_thread(mut self) -> Self {
-        self.executor = Executor::Thread;
         self
     }
 
@@ -234,7 +222,6 @@ impl Discovery for GossipDiscovery {
                     &self.key,
                     Arc::clone(&self.transport),
                     self.file.clone(),
-                    self.executor,
                 )
                 .await
                 .map_err(|error| with_context("start", error))?;

@@ -8,18 +8,17 @@ use std::task::Poll;
 use std::time::Duration;
 
 use arpanet_core::discovery::WriteResult;
+use arpanet_core::task::spawn_boxed;
 use arpanet_core::{DatagramTransport, Error, ErrorKind, Result};
 use bytes::Bytes;
-use futures_util::future::{AbortHandle, Abortable};
 use parking_lot::Mutex;
 use rand::TryRng;
 use rand::rngs::SysRng;
 use tokio::sync::{Notify, oneshot};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::engine::{GossipEngine, GossipEvent, OperationId, OperationResult};
-use crate::executor::{Executor, Timer};
 
 /// Number of datagrams that are handled before outgoing datagrams are sent.
 const MAX_RECEIVE_BATCH: usize = 64;
@@ -44,9 +43,7 @@ type ReceiveFuture<'a> = Pin<Box<dyn Future<Output = ReceiveResult> + Send + 'a>
 /// A running engine. Dropping it stops the engine immediately.
 pub(crate) struct EngineDriver {
     shared: Arc<SharedDriver>,
-    task: AbortHandle,
-    /// Cancelled when the task has ended, and has released the transport.
-    ended: CancellationToken,
+    task: Mutex<Option<JoinHandle<()>>>,
 }
 
 struct SharedDriver {
@@ -67,13 +64,12 @@ struct DriverInner {
 }
 
 impl EngineDriver {
-    /// Runs an engine, which must have started at time zero.
+    /// Runs an engine on the current Tokio runtime. The engine must have started at time zero.
     pub(crate) fn spawn(
-        executor: Executor,
         transport: Arc<dyn DatagramTransport>,
         event_handler: EventHandler,
         mut engine: GossipEngine,
-    ) -> Result<Self> {
+    ) -> Self {
         engine.collect_writes();
         let shared = Arc::new(SharedDriver {
             inner: Mutex::new(DriverInner {
@@ -86,20 +82,11 @@ impl EngineDriver {
             started_at: Instant::now(),
             wake: Notify::new(),
         });
-        let ((task, registration), ended) = (AbortHandle::new_pair(), CancellationToken::new());
-        executor.spawn(|timer| {
-            let driver = run_driver(Arc::clone(&shared), transport, timer);
-            let guard = ended.clone().drop_guard();
-            async move {
-                let _ = Abortable::new(driver, registration).await;
-                drop(guard);
-            }
-        })?;
-        Ok(Self {
+        let task = spawn_boxed(run_driver(Arc::clone(&shared), transport));
+        Self {
             shared,
-            task,
-            ended,
-        })
+            task: Mutex::new(Some(task)),
+        }
     }
 
     /// Calls the engine.
@@ -170,22 +157,32 @@ impl EngineDriver {
         let _ = self.call(GossipEngine::send_open_push);
         self.shared.inner.lock().is_finishing = true;
         self.shared.wake.notify_one();
-        let _ = tokio::time::timeout(limit, self.ended.cancelled()).await;
-        self.task.abort();
+        let task = self.task.lock().take();
+        if let Some(mut task) = task
+            && tokio::time::timeout(limit, &mut task).await.is_err()
+        {
+            task.abort();
+        }
         self.shared.inner.lock().close();
     }
 
     /// Stops immediately and releases the transport. A second call does nothing.
     pub(crate) async fn stop(&self) {
-        self.task.abort();
+        let task = self.task.lock().take();
         self.shared.inner.lock().close();
-        self.ended.cancelled().await;
+        if let Some(task) = task {
+            task.abort();
+            // The task was aborted, so the result is an error.
+            let _ = task.await;
+        }
     }
 }
 
 impl Drop for EngineDriver {
     fn drop(&mut self) {
-        self.task.abort();
+        if let Some(task) = self.task.get_mut().take() {
+            task.abort();
+        }
         self.shared.inner.lock().close();
     }
 }
@@ -272,22 +269,21 @@ impl DriverInner {
     }
 
     fn close(&mut self) {
-        // During a flood of datagrams, the task does not yield, and so would not notice its abortion.
-        self.is_finishing = true;
         self.event_handler = None;
         self.pending_operations.clear();
     }
 }
 
-async fn run_driver(
-    shared: Arc<SharedDriver>,
-    transport: Arc<dyn DatagramTransport>,
-    mut timer: Timer,
-) {
+async fn run_driver(shared: Arc<SharedDriver>, transport: Arc<dyn DatagramTransport>) {
     let mut receiving = transport.recv();
+    let mut timer = std::pin::pin!(tokio::time::sleep_until(shared.started_at));
     loop {
         let (deadline, continues) = shared.run_due_timers();
-        let wake_at = shared.started_at + deadline.unwrap_or_default();
+        // Each reset costs system calls.
+        let deadline = deadline.map(|deadline| shared.started_at + deadline);
+        if let Some(deadline) = deadline.filter(|deadline| *deadline != timer.deadline()) {
+            timer.as_mut().reset(deadline);
+        }
         send_all(&shared, &*transport).await;
         if !continues {
             return;
@@ -296,7 +292,7 @@ async fn run_driver(
             biased;
             received = &mut receiving => received,
             () = shared.wake.notified() => continue,
-            () = timer.wait_until(wake_at), if deadline.is_some() => continue,
+            () = &mut timer, if deadline.is_some() => continue,
         };
         if let Err(error) = receive_batch(&shared, &*transport, &mut receiving, received).await {
             return shared.close_transport(&error);

@@ -6,7 +6,6 @@ mod discovery;
 mod discovery_view;
 mod driver;
 pub mod engine;
-mod executor;
 mod fragment;
 mod key_messages;
 mod keyed_hash;

@@ -20,7 +20,6 @@ use crate::config::GossipConfig;
 use crate::discovery_view::{DiscoveryView, InstanceIndex};
 use crate::driver::{DriverEvent, EngineDriver, EventHandler};
 use crate::engine::{GossipEngine, GossipEvent, GossipState};
-use crate::executor::Executor;
 use crate::state_file::StateFile;
 
 /// Minimum interval between writes of the state file.
@@ -70,7 +69,6 @@ impl RunningGossip {
         key: &Secret<32>,
         transport: Arc<dyn DatagramTransport>,
         file: Option<StateFile>,
-        executor: Executor,
     ) -> Result<Self> {
         let (cluster, public_key) = (membership.cluster, membership.public_key);
         let state = match &file {
@@ -98,7 +96,7 @@ impl RunningGossip {
             Arc::clone(&writer_signals),
         );
         let engine = GossipEngine::new(config, membership, key, &state, Duration::ZERO, seed)?;
-        let driver = Arc::new(EngineDriver::spawn(executor, transport, handler, engine)?);
+        let driver = Arc::new(EngineDriver::spawn(transport, handler, engine));
         let writer = file.map(|file| {
             let task = write_state(
                 file,

@@ -6,6 +6,7 @@ use arpanet_client::https::HttpsSettings;
 use arpanet_core::deployment::CommandRequest;
 use arpanet_core::{Error, Result};
 
+use super::listener_ids::ListenerIds;
 use super::{config, error_of, refused_certificate};
 use crate::certificate::Certificate;
 use crate::context::Context;
@@ -28,7 +29,7 @@ pub(crate) async fn validate(
         settings: settings.clone(),
         ..State::default()
     };
-    let config = config::with_certificates(&state, &[], certificates)?;
+    let config = config::with_certificates(&state, &[], certificates, &mut ListenerIds::default())?;
     let mut spec = proxy::base_spec(settings);
     spec.name.push_str("-check");
     let request = CommandRequest::new(&spec, ["validate", "--config", "-"]).timeout(TIMEOUT);

@@ -11,6 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use super::listener_ids::ListenerIds;
 use super::named_route::NamedRoute;
 use super::routes::{Routes, escape, respond};
 use super::{ADMIN_ADDRESS, log};
@@ -70,18 +71,24 @@ struct Server {
 }
 
 /// Returns the configuration with the certificates that these URLs need.
-pub(super) fn build(state: &State, urls: &[ServiceUrl], now: u64) -> Result<String> {
+pub(super) fn build(
+    state: &State,
+    urls: &[ServiceUrl],
+    now: u64,
+    ids: &mut ListenerIds,
+) -> Result<String> {
     let secure_urls = urls.iter().filter(|url| url.is_secure());
     let certificates = secure_urls.filter_map(|url| state.certificate(&url.host, now));
     let by_chain =
         BTreeMap::from_iter(certificates.map(|certificate| (&certificate.chain, certificate)));
-    with_certificates(state, urls, &Vec::from_iter(by_chain.into_values()))
+    with_certificates(state, urls, &Vec::from_iter(by_chain.into_values()), ids)
 }
 
 pub(super) fn with_certificates(
     state: &State,
     urls: &[ServiceUrl],
     certificates: &[&Certificate],
+    ids: &mut ListenerIds,
 ) -> Result<String> {
     let pairs =
         (certificates.iter()).map(|pair| json!({"certificate": pair.chain, "key": pair.key}));
@@ -106,11 +113,11 @@ pub(super) fn with_certificates(
         apps: Apps { http, tls },
     };
     // Caddy applies `shutdown_delay` in a reload only if a listener ends. So each configuration has an unused one of its own.
-    let hash = hex::encode(&Sha256::digest(config.to_json()?)[..8]);
+    let id = ids.choose(&hex::encode(&Sha256::digest(config.to_json()?)[..8]));
     for (name, server) in &mut config.apps.http.servers {
         push(
             &mut server.fields["listen"],
-            format!("unix/@caddy-{name}-{hash}").into(),
+            format!("unix/@caddy-{name}-{id}").into(),
         );
     }
     config.to_json()
@@ -214,7 +221,8 @@ mod tests {
             url("shop", "https://x.a.test"),
             url("shop", "https://y.a.test"),
         ];
-        let text = build(&state, &urls, 0).unwrap();
+        let mut ids = ListenerIds::default();
+        let text = build(&state, &urls, 0, &mut ids).unwrap();
         let config = serde_json::from_str::<Value>(&text).unwrap();
         assert_eq!(
             config["apps"]["tls"]["certificates"]["load_pem"]
@@ -224,6 +232,6 @@ mod tests {
             1
         );
         (urls[0].service, urls[0].running, urls[0].port) = ("shop/renamed".to_owned(), 3, 8080);
-        assert_eq!(build(&state, &urls, 1).unwrap(), text);
+        assert_eq!(build(&state, &urls, 1, &mut ids).unwrap(), text);
     }
 }

@@ -7,6 +7,7 @@ use arpanet_core::Result;
 use arpanet_core::application::ServiceUrl;
 
 use super::config;
+use super::listener_ids::ListenerIds;
 use crate::state::State;
 
 #[derive(Debug)]
@@ -26,8 +27,8 @@ impl Input {
         Self { state, urls, now }
     }
 
-    pub(super) fn build(&self) -> Result<String> {
-        config::build(&self.state, &self.urls, self.now)
+    pub(super) fn build(&self, ids: &mut ListenerIds) -> Result<String> {
+        config::build(&self.state, &self.urls, self.now, ids)
     }
 
     /// Whether both inputs give the same configuration.

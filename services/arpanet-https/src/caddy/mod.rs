@@ -6,6 +6,7 @@ pub(crate) mod config;
 pub(crate) mod directives;
 mod forwarding;
 mod input;
+mod listener_ids;
 mod listeners;
 mod log;
 mod named_route;

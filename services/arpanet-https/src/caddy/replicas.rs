@@ -19,6 +19,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::input::Input;
+use super::listener_ids::ListenerIds;
 use super::{ADMIN_ADDRESS, error_of, listeners, refused_certificate};
 use crate::certificate::fingerprint;
 use crate::changes::{Changes, MAX_PAUSE};
@@ -34,7 +35,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// No event shows that a certificate has expired, or that a replica has restarted under the same address.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The time for which new URLs and certificates wait for further certificates. Each reload takes a second, and parses all routes.
-const BATCH_TIME: Duration = Duration::from_secs(5);
+const BATCH_TIME: Duration = CERTIFICATE_TIMEOUT;
 const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// A new Caddy refuses commands for a moment. A failure is reported after this time, and then retried slowly.
 const FAILURE_TIME: Duration = Duration::from_secs(10);
@@ -101,6 +102,7 @@ struct Loader {
     last_update: Option<(Vec<ContainerName>, Instant)>,
     /// The last configuration, which all runs have unless a load is failing.
     config: Option<(Input, Bytes)>,
+    listener_ids: Arc<Mutex<ListenerIds>>,
     batching_since: Option<Instant>,
     failing_since: Option<Instant>,
     crashing_since: Option<Instant>,
@@ -113,6 +115,7 @@ pub(crate) async fn run(context: Arc<Context>, requests: &LoadRequests) {
         runs: BTreeMap::new(),
         last_update: None,
         config: None,
+        listener_ids: Arc::default(),
         batching_since: None,
         failing_since: None,
         crashing_since: None,
@@ -203,12 +206,8 @@ impl Loader {
             && awaiting_certificates(&view.state, urls, now)
                 .next()
                 .is_some();
-        !can_wait
-            || self
-                .batching_since
-                .get_or_insert_with(Instant::now)
-                .elapsed()
-                >= BATCH_TIME
+        let since = self.batching_since.get_or_insert_with(Instant::now);
+        !can_wait || since.elapsed() >= BATCH_TIME
     }
 
     /// Loads the configuration, and stores the error for all nodes. Returns `None` if it must be tried again at once.
@@ -267,7 +266,14 @@ impl Loader {
         let input = Input::new(context.state(), &view.applications.urls, now());
         let (input, config) = match self.config.take() {
             Some((earlier, config)) if input.is_same_as(&earlier) => (input, config),
-            _ => run_blocking(move || input.build().map(|config| (input, config.into()))).await?,
+            _ => {
+                let ids = Arc::clone(&self.listener_ids);
+                let build = move || {
+                    let config = input.build(&mut ids.lock())?;
+                    Ok((input, Bytes::from(config)))
+                };
+                run_blocking(build).await?
+            }
         };
         self.config = Some((input, Bytes::clone(&config)));
         let loads = replicas.into_iter().map(|(name, id)| {

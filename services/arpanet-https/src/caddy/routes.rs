@@ -247,7 +247,8 @@ pub(super) mod tests {
         for url in &mut urls {
             url.directives = Some("id".to_owned());
         }
-        let config = crate::caddy::config::build(&state, &urls, 0).unwrap();
+        let config =
+            crate::caddy::config::build(&state, &urls, 0, &mut Default::default()).unwrap();
         let counts = ["marker", "invoke"].map(|text| config.matches(text).count());
         assert_eq!(counts, [1, 2]);
     }

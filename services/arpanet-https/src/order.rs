@@ -27,6 +27,8 @@ const CONCURRENT_DNS_ORDERS: usize = 4;
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a new certificate that is already due for renewal.
 const FLOOD_PAUSE: Duration = Duration::from_secs(60 * 60);
+/// Each request for advice keeps its slot for this time. It also reads the directory, which Let's Encrypt serves 40 times a second.
+const MIN_ADVICE_TIME: Duration = Duration::from_millis(250);
 
 /// What the tasks of all host names share.
 #[derive(Debug)]
@@ -189,7 +191,7 @@ impl Orders {
         let Some(certificate) = state.issued.get(host) else {
             return Ok(());
         };
-        let mut advice = issuer.advice(certificate).await;
+        let (mut advice, ()) = tokio::join!(issuer.advice(certificate), sleep(MIN_ADVICE_TIME));
         // An issuer that advises the renewal of each new certificate must not cause a flood of orders.
         advice.renewal_time = advice
             .renewal_time

@@ -27,9 +27,8 @@ use crate::schedule::{Failure, ORDER_SECONDS};
 use crate::settings;
 use crate::state::{Advice, now};
 
-/// An issuer in the same network needs milliseconds for a step. The `Retry-After` of an issuer has priority.
+/// The default first delay of 250 ms keeps the concurrent orders below the rate limits of Let's Encrypt. It sends no `Retry-After` during a validation.
 const POLLING: RetryPolicy = RetryPolicy::new()
-    .initial_delay(Duration::from_millis(30))
     .backoff(1.3)
     .timeout(Duration::from_secs(ORDER_SECONDS));
 const HOUR: u64 = 60 * 60;

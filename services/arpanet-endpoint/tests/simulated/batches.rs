@@ -35,6 +35,12 @@ fn launched(cluster: &SimulatedCluster) -> Vec<usize> {
     }))
 }
 
+async fn until_batch_runs(cluster: &SimulatedCluster) {
+    while launched(cluster).iter().sum::<usize>() < 2 {
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
 /// Creates the second version, and returns the ids in the list on which Compose bases its starts.
 async fn create(compose: &Compose, project: &[Spec]) -> Vec<String> {
     compose.create(project, 2).await.unwrap();
@@ -124,6 +130,47 @@ async fn an_up_that_ends_before_its_last_start_is_undone_unless_another_continue
         };
         with_programs(cluster, test).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interruption_of_a_batch_starts_no_further_replica_and_is_undone() {
+    for (replicas, is_continued) in [(4, false), (4, true), (12, false), (12, true)] {
+        let (cluster, project) = (&with_first_version(replicas).await, project(replicas));
+        let compose = Compose::new(cluster, 0, false);
+        let test = async {
+            tokio::select! {
+                _ = compose.up(&project, 2) => panic!("the deploy has ended too early"),
+                () = until_batch_runs(cluster) => {}
+            }
+            wait(15).await;
+            let is_new = |own: &&Container| own.is_running() && text(own, "version") == "2";
+            assert!(all(cluster).iter().filter(is_new).count() <= 8);
+            if is_continued {
+                compose.up(&project, 2).await.unwrap();
+            }
+            wait(120).await;
+            let version = if is_continued { 2 } else { 1 };
+            assert_runs(cluster, &project[0], Some(version), "after the pause");
+        };
+        with_programs(cluster, test).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_a_user_stops_during_the_deploy_stays_stopped() {
+    let (cluster, mut project) = (&with_first_version(4).await, project(4));
+    project[0].labels = vec![("arpanet.update.monitor", "30s")];
+    let compose = Compose::new(cluster, 0, false);
+    let stop = async {
+        until_batch_runs(cluster).await;
+        wait(10).await;
+        let engine = cluster.engine(cluster.hosts_of("shop-web-2")[0]);
+        engine.act("stop", "shop-web-2").await.unwrap();
+    };
+    let deploy = async { tokio::join!(compose.up(&project, 2), stop) };
+    let (result, ()) = with_programs(cluster, deploy).await;
+    let is_restarted = containers(cluster).contains(&"shop-web-2 2 running".to_owned());
+    assert!(!is_restarted, "{result:?}");
 }
 
 #[tokio::test(start_paused = true)]

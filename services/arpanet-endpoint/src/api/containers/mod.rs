@@ -13,7 +13,8 @@ mod vanished;
 use std::future::ready;
 use std::sync::Arc;
 
-use futures_util::{StreamExt, stream};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt, stream};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -23,11 +24,14 @@ use super::compose::command::starts;
 use super::images::containers::translate_inspected;
 use super::networks::ids;
 use super::{Client, DockerApi, compose};
-use crate::docker::{Container, ContainerId, ContainerName, Json, Status, is_stop_signal};
+use crate::docker::{
+    Container, ContainerId, ContainerIdBuf, ContainerName, Json, Status, is_stop_signal,
+};
 use crate::error::{Fault, Result};
 use crate::files::{copies, uploads};
 use crate::inventory::{Deferred, Found, Inventories};
 use crate::model::{AnyContainer, Place, RunState};
+use crate::services::replacement::driver::Companions;
 use crate::services::replacement::ending::End;
 use crate::services::replacement::readiness::IsMarkedReady;
 use crate::services::replacement::{groups, rolling_restart};
@@ -76,26 +80,50 @@ pub(super) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
 
 /// Handles a start. One of Compose can join a batch, or repeat the requests of one.
 async fn start_with_batch(api: &DockerApi, reference: &str, request: Request) -> Result<Response> {
-    let client = Client::of(&request);
-    let Some(batch) = api.commands.join_batch(ContainerId::new(reference), client) else {
+    let (client, id) = (Client::of(&request), ContainerId::new(reference));
+    let (site, inventories) = (&api.services.site, &api.services.inventories);
+    let Some(mut batch) = api.commands.join_batch(id, client) else {
         api.commands.check(reference, client).await?;
+        let nodes = site.nodes();
+        if let Some((_, known)) = nodes.container(id)
+            && let Err(error) =
+                (inventories.store_run_state(known, RunState::Running, Deferred::default())).await
+        {
+            return Err(api.commands.fail(reference, error, client).await);
+        }
         return Ok(response::done());
     };
-    let limit = STARTS_PER_ENGINE * api.services.site.nodes().engines().count().max(1);
-    let [first_starts, successors] = [batch.first_starts, batch.successors].map(|ids| {
-        let repetitions = Vec::from_iter(ids.into_iter().map(|id| {
-            let mut repeated = request.head();
-            repeated.path = format!("/containers/{id}/start");
-            Box::pin(async move { call_in_command(api, id.as_str(), "start", repeated).await })
-        }));
-        // No request is cancelled after an error, because that could interrupt the undo.
-        let results = stream::iter(repetitions).buffer_unordered(limit);
-        results.fold(Ok(()), |all: Result<()>, own| ready(all.and(own.map(drop))))
-    });
+    let first_starts = repeat_starts(api, &batch.first_starts, &request);
+    let head = request.head();
     let own = Box::pin(call_in_command(api, reference, "start", request));
     let (response, others) = tokio::join!(own, first_starts);
+    batch.end();
     let response = others.and(response)?;
-    successors.await.map(|()| response)
+    // A further start would run a replica again that has ended, or that a user has stopped.
+    let (nodes, mut remaining) = (site.nodes(), batch.successors.clone());
+    remaining.retain(|id| (nodes.container(id)).is_none_or(|(_, it)| it.place() != Place::Current));
+    repeat_starts(api, &remaining, &head).await?;
+    Ok(response)
+}
+
+/// Sends a request for a start to other containers. An error cancels none of them, because that could interrupt the undo.
+fn repeat_starts<'a>(
+    api: &'a DockerApi,
+    ids: &[ContainerIdBuf],
+    request: &Request,
+) -> BoxFuture<'a, Result<()>> {
+    let mut starts = Vec::new();
+    for id in ids.iter().cloned() {
+        let mut repeated = request.head();
+        repeated.path = format!("/containers/{id}/start");
+        starts.push(
+            async move { call_in_command(api, id.as_str(), "start", repeated).await }.boxed(),
+        );
+    }
+    let limit = STARTS_PER_ENGINE * api.services.site.nodes().engines().count().max(1);
+    let results = stream::iter(starts).buffer_unordered(limit);
+    let first_error = results.fold(Ok(()), |all: Result<()>, own| ready(all.and(own.map(drop))));
+    first_error.boxed()
 }
 
 /// Same as [`call`]. If the request is a step of Compose, its failure undoes the [command](compose::command), and ends the further steps.
@@ -372,7 +400,7 @@ async fn restart(
         inventories,
         engine.node,
         successor,
-        Vec::new(),
+        Companions::default(),
         async { Ok(()) },
         || Ok(false),
     );

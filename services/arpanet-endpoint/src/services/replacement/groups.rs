@@ -9,9 +9,10 @@ use arpanet_core::application::ServingState;
 use arpanet_core::discovery::MemberState;
 use tokio::time::{Instant, sleep};
 
+use super::driver::Companions;
 use super::launch::Verdict;
 use super::{driver, members, monitor, readiness};
-use crate::docker::{Container, ContainerId, ContainerKeyBuf, ContainerName, ContainerNameBuf};
+use crate::docker::{Container, ContainerId, ContainerName, ContainerNameBuf};
 use crate::error::{Error, Result};
 use crate::inventory::Inventories;
 use crate::model::{AnyContainer, ContainerSummary, EngineInfo, Member, Order, Place};
@@ -32,12 +33,13 @@ pub(crate) async fn deploy(
     inventories: Arc<Inventories>,
     node: NodeAddr,
     successor: Container,
-    batch: Vec<ContainerKeyBuf>,
+    companions: Companions,
     precondition: impl Future<Output = Verdict>,
     is_deferred: impl Fn() -> Result<bool>,
 ) -> Result<()> {
     let Some(group) = successor.labels().membership() else {
-        let members = driver::deploy(&inventories, node, &successor, batch, precondition).await?;
+        let members =
+            driver::deploy(&inventories, node, &successor, companions, precondition).await?;
         check_no_crash(&inventories, &successor, &members).await?;
         return watch_on_data(&inventories, &successor, &members).await;
     };
@@ -49,7 +51,8 @@ pub(crate) async fn deploy(
         // A successor that starts first keeps the number of ready members, but not the leader.
         let needs_others = order.stops_first() || successor.labels().led_group().is_some();
         _turn = Some(wait_for_turn(&inventories, group, is_own, needs_others, is_deferred).await?);
-        let members = driver::deploy(&inventories, node, &successor, batch, precondition).await?;
+        let members =
+            driver::deploy(&inventories, node, &successor, companions, precondition).await?;
         let deployed = members.iter().find(|member| member.key == successor.key());
         if let Some(member) = deployed.filter(|_| order == Order::DeployOnData) {
             confirm(&inventories, node, &member.id, &member.replica).await?;

@@ -105,8 +105,8 @@ fn a_rollback_restores_the_pruned_predecessor(project: &Project) {
     project.run("node1", "docker compose up -d web");
     let find = |filters: &str| {
         let on = |host| {
-            Some((host, lab.docker(host, &format!("ps -aq {filters}"))))
-                .filter(|it| !it.1.is_empty())
+            let ids = lab.docker(host, &format!("ps -aq {filters}"));
+            Some((host, ids.lines().next()?.to_owned()))
         };
         let mut found = None;
         wait_for_eq(true, || {

@@ -7,12 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
-use super::Commands;
 use super::journal::{Journal, Part};
+use super::{Command, Commands};
 use crate::api::compose::Client;
-use crate::docker::{Container, ContainerId, ContainerIdBuf, Status, labels};
+use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKeyBuf, Status, labels};
 use crate::model::{AnyContainer, Generation, Order, Workload, stores_data};
+use crate::services::replacement::driver::Companions;
 
 /// The starts of one run of Compose. They outlast its command, because each batched start must be repeated. The ids are those of its list.
 #[derive(Debug, Default)]
@@ -31,8 +33,32 @@ pub(super) struct Starts {
 pub(in crate::api) struct Batch {
     /// These replace no container, and start at the same time.
     pub(in crate::api) first_starts: Vec<ContainerIdBuf>,
-    /// The deploy of the last successor includes these. Their repeated requests confirm that afterwards.
+    /// The deploy of the last successor includes these. A request is repeated only if that has not given its container the name.
     pub(in crate::api) successors: Vec<ContainerIdBuf>,
+    /// The command and the key of the last successor, until its request has got its result.
+    deploy: Option<(Arc<Command>, ContainerKeyBuf)>,
+}
+
+impl Batch {
+    /// Notes that the client has waited for the result of the last start.
+    pub(in crate::api) fn end(&mut self) {
+        self.deploy = None;
+    }
+}
+
+/// If the client leaves, no further successor starts, and the command counts as interrupted.
+impl Drop for Batch {
+    fn drop(&mut self) {
+        let Some((command, last)) = &self.deploy else {
+            return;
+        };
+        let mut journal = command.journal.lock();
+        if let Some(companions) = journal.batches.remove(last) {
+            companions.withdrawn.cancel();
+            (journal.requested).retain(|key| !companions.keys.contains(key));
+            journal.has_left_batch = true;
+        }
+    }
 }
 
 fn generation_of(part: &Part) -> Option<u64> {
@@ -72,7 +98,8 @@ impl Journal {
         let keys = Vec::from_iter(others.iter().map(|(_, own)| own.key().to_owned()));
         self.requested.extend(keys.iter().cloned());
         self.first_starts.extend(keys.iter().cloned());
-        self.batches.insert(last.key().to_owned(), keys);
+        let withdrawn = CancellationToken::new();
+        (self.batches).insert(last.key().to_owned(), Companions { keys, withdrawn });
     }
 }
 
@@ -145,8 +172,10 @@ impl Commands {
         if let Some(journal) = &mut journal
             && journal.can_batch(&part)
             && generation_of(&part).is_some()
+            && !successors.is_empty()
         {
             journal.add_to_deploy(&part, &successors);
+            batch.deploy = command.clone().map(|own| (own, part.key().to_owned()));
         }
         batch.successors = Vec::from_iter(successors.into_iter().map(|(id, _)| id));
         batch.first_starts = Vec::from_iter(others.into_iter().map(|(id, _)| id));

@@ -159,6 +159,9 @@ impl Commands {
             self.check_list(project, client)?;
             command = self.continue_interrupted(project, client).await?;
         }
+        if is_up && let Some(latest) = self.all().remove(project) {
+            latest.journal.lock().has_left_batch = false;
+        }
         self.runs.lists.remove(&(client, project.to_owned()));
         Box::pin(self.end_creations(client)).await?;
         if let Some(command) = command.filter(|_| is_up) {

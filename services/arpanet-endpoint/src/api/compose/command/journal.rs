@@ -23,6 +23,7 @@ use crate::model::{
     split_temporary,
 };
 use crate::services::aside;
+use crate::services::replacement::driver::Companions;
 use crate::services::urls::routes::Routes;
 use crate::transport::{Cancellation, Nodes, OpenCall, Ownership, RECONNECTION_TIME};
 
@@ -201,8 +202,10 @@ pub(super) struct Journal {
     pub(super) requested: BTreeSet<ContainerKeyBuf>,
     /// The keys of those that have started without a deploy, or whose deploy has passed.
     pub(super) started: BTreeSet<ContainerKeyBuf>,
-    /// The keys of the successors in each [batch](super::batch), by the key of the one whose deploy includes them.
-    pub(super) batches: BTreeMap<ContainerKeyBuf, Vec<ContainerKeyBuf>>,
+    /// The successors in each [batch](super::batch), by the key of the one whose deploy includes them.
+    pub(super) batches: BTreeMap<ContainerKeyBuf, Companions>,
+    /// Whether the client has left during the deploy of a batch, and no later `up` has continued.
+    pub(super) has_left_batch: bool,
     /// The errors of the sidecars that could not start, by their keys.
     pub(super) refused: BTreeMap<ContainerKeyBuf, String>,
     /// The deploys that are under way, each with its service, by the keys of their containers.
@@ -357,6 +360,7 @@ impl Journal {
                 && Caller::of(part.labels()) != self.starter
         };
         self.starter.is_some()
+            && !self.has_left_batch
             && (self.has_started_any() || self.is_continuation)
             && self.waiting(nodes).iter().all(is_of_earlier_run)
     }
@@ -493,6 +497,7 @@ impl Journal {
     pub(super) fn has_started_all(&self, nodes: &Nodes) -> bool {
         (self.only_removes || self.is_continuation || !self.requested.is_empty())
             && self.deploys.is_empty()
+            && !self.has_left_batch
             && self.waiting(nodes).is_empty()
     }
 

@@ -1,6 +1,7 @@
 //! Applies one step to a container and to its companions.
 
 use futures_util::future::join_all;
+use tokio_util::sync::CancellationToken;
 
 use super::Driver;
 use super::failures::is_cancellable;
@@ -39,11 +40,26 @@ impl Driver<'_> {
         for companion in situation.companions((member, action)) {
             steps.extend(nodes.engine(companion.node).zip(Some(companion)));
         }
-        let attempts =
-            (steps.iter()).map(|(engine, own)| self.attempt(engine, own, action, situation));
+        // The rollback of a failed launch does not wait for the others, unless their starts must be known to have used their data.
+        let (has_failed, driver) = (&CancellationToken::new(), &*self);
+        let attempts = steps.iter().map(|&(engine, own)| async move {
+            let attempt = driver.attempt(engine, own, action, situation);
+            let result = if own.generation.order.is_on_data() {
+                attempt.await
+            } else {
+                has_failed.run_until_cancelled(attempt).await?
+            };
+            if let Ok(Some(Err(_))) = result {
+                has_failed.cancel();
+            }
+            Some(result)
+        });
         let results = join_all(Vec::from_iter(attempts)).await;
         let mut outcome = Ok(());
         for ((_, own), result) in steps.into_iter().zip(results) {
+            let Some(result) = result else {
+                continue;
+            };
             match result {
                 Ok(verdict) => {
                     match verdict {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use arpanet_core::NodeAddr;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use super::launch::Verdict;
 use super::listing::{self, Listing};
@@ -27,9 +28,17 @@ use crate::transport::{
 /// Time for which a step that fails is repeated.
 const RETRY_TIME: Duration = Duration::from_secs(15);
 
+/// The further successors of a service whose starts a client has requested together with one.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Companions {
+    pub(crate) keys: Vec<ContainerKeyBuf>,
+    /// After this, those that have not started wait for another request.
+    pub(crate) withdrawn: CancellationToken,
+}
+
 /// Starts an inspected successor, and returns the containers of its service when it has its name and the traffic. The last one of a service also ends the deploy.
 ///
-/// The successors with the keys in `batch` start beside it. `precondition` runs first, while no node can give the successor traffic. Its error causes a rollback.
+/// `precondition` runs first, while no node can give the successor traffic. Its error causes a rollback.
 ///
 /// # Errors
 /// After a rollback, with the cause. [`Unavailable`](crate::error::Fault::Unavailable) if its node stays unreachable.
@@ -37,7 +46,7 @@ pub(super) async fn deploy(
     inventories: &Inventories,
     node: NodeAddr,
     successor: &Container,
-    batch: Vec<ContainerKeyBuf>,
+    companions: Companions,
     precondition: impl Future<Output = Verdict>,
 ) -> Result<Vec<Member>> {
     let mut driver = Driver::lock(inventories, successor.unit()).await?;
@@ -45,10 +54,10 @@ pub(super) async fn deploy(
         driver.verdicts.insert(successor.id().to_owned(), verdict);
     }
     let successors = [Member::live(node, successor)];
-    if batch.is_empty() {
+    if companions.keys.is_empty() {
         driver.inspected = Some(successors[0].clone());
     }
-    driver.batch = batch;
+    driver.companions = companions;
     driver.roll_out(&successors).await
 }
 
@@ -76,8 +85,7 @@ pub(crate) struct Driver<'a> {
     listing: Listing,
     /// A successor that a client starts. Its own steps need only the inventories, which saves a list of each engine for each replica.
     inspected: Option<Member>,
-    /// The keys of further successors whose start that client has requested.
-    batch: Vec<ContainerKeyBuf>,
+    companions: Companions,
     /// See [`Situation`].
     verdicts: BTreeMap<ContainerIdBuf, Verdict>,
     failure: Option<Failure>,
@@ -99,7 +107,7 @@ impl<'a> Driver<'a> {
             lease,
             listing: Listing::default(),
             inspected: None,
-            batch: Vec::new(),
+            companions: Companions::default(),
             verdicts: BTreeMap::new(),
             failure: None,
             observer: None,
@@ -154,7 +162,7 @@ impl<'a> Driver<'a> {
 
     /// Ends the replacement that is under way, for a client that requests no start. A rollback is no error here.
     pub(crate) async fn settle(&mut self) -> Result<Vec<Member>> {
-        let members = self.run(Some(&[])).await;
+        let members = self.run(Some(ContainerKey::new(""))).await;
         self.failure = None;
         self.verdicts.clear();
         members
@@ -168,10 +176,8 @@ impl<'a> Driver<'a> {
         self.listing
             .expected
             .extend(successors.iter().map(|successor| successor.node));
-        let batch = std::mem::take(&mut self.batch);
-        let first = successors.first().map(|first| &first.key);
-        let requested = Vec::from_iter(first.into_iter().chain(&batch).map(|key| &**key));
-        let members = self.run(Some(&requested)).await?;
+        let requested = (successors.first()).map_or(ContainerKey::new(""), |first| &first.key);
+        let members = self.run(Some(requested)).await?;
         for successor in successors {
             match (&self.failure, find_current(&members, &successor.key)) {
                 (None, Some(_)) => {}
@@ -204,7 +210,7 @@ impl<'a> Driver<'a> {
     pub(crate) async fn take_over(mut self, engine: &Engine, id: &ContainerId) -> Result<()> {
         self.listing.expected.insert(engine.node);
         let key = self.enlist(engine, id).await?.key;
-        let members = self.run(Some(&[&*key])).await?;
+        let members = self.run(Some(&key)).await?;
         match &self.failure {
             _ if find_current(&members, &key).is_some() => Ok(()),
             Some(failure) => Err(Error {
@@ -217,8 +223,8 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Returns the containers after the last step. See [`Situation`] for `requested`, which is `None` without a client.
-    pub(super) async fn run(&mut self, requested: Option<&[&ContainerKey]>) -> Result<Vec<Member>> {
+    /// Returns the containers after the last step. `requested` is the successor that a client starts, and `None` without a client.
+    pub(super) async fn run(&mut self, requested: Option<&ContainerKey>) -> Result<Vec<Member>> {
         let (mut failing_since, mut is_thorough, mut has_inspected_all) = (None, false, false);
         self.listing.forget();
         let (inspected, mut is_monitored) = (self.inspected.take(), false);
@@ -233,9 +239,14 @@ impl<'a> Driver<'a> {
             self.fail_lost_move(&mut members, since);
             self.fail_cancelled(&members);
             let verdicts = &self.verdicts.clone();
+            let companions = self.companions.clone();
+            let mut all_requested = Vec::from_iter(requested);
+            if !companions.withdrawn.is_cancelled() {
+                all_requested.extend(companions.keys.iter().map(|key| &**key));
+            }
             let situation = Situation {
                 members: &members,
-                requested: requested.unwrap_or_default(),
+                requested: &all_requested,
                 verdicts,
             };
             let step = situation.next_step();
@@ -322,7 +333,7 @@ impl<'a> Driver<'a> {
         &self,
         member: &Member,
         members: &[Member],
-        requested: Option<&[&ContainerKey]>,
+        requested: Option<&ContainerKey>,
     ) -> bool {
         let mut later = members
             .iter()

@@ -146,7 +146,6 @@ impl Plumbing<'_> {
     /// Returns a stream with an item after each later change of the applications, the members or the public ports.
     ///
     /// All changes between two reads give one item, and an item can come without a change.
-    #[must_use]
     pub fn changes(self) -> BoxStream<'static, ()> {
         let applications = self.0.parts.applications.subscribe();
         let receivers = (applications, self.node().reconcile_count.subscribe());

@@ -93,7 +93,7 @@ async fn start_with_batch(api: &DockerApi, reference: &str, request: Request) ->
         }
         return Ok(response::done());
     };
-    let first_starts = repeat_starts(api, &batch.first_starts, &request);
+    let first_starts = repeat_starts(api, batch.first_starts.clone(), &request);
     let head = request.head();
     let own = Box::pin(call_in_command(api, reference, "start", request));
     let (response, others) = tokio::join!(own, first_starts);
@@ -102,18 +102,18 @@ async fn start_with_batch(api: &DockerApi, reference: &str, request: Request) ->
     // A further start would run a replica again that has ended, or that a user has stopped.
     let (nodes, mut remaining) = (site.nodes(), batch.successors.clone());
     remaining.retain(|id| (nodes.container(id)).is_none_or(|(_, it)| it.place() != Place::Current));
-    repeat_starts(api, &remaining, &head).await?;
+    repeat_starts(api, remaining, &head).await?;
     Ok(response)
 }
 
 /// Sends a request for a start to other containers. An error cancels none of them, because that could interrupt the undo.
 fn repeat_starts<'a>(
     api: &'a DockerApi,
-    ids: &[ContainerIdBuf],
+    ids: Vec<ContainerIdBuf>,
     request: &Request,
 ) -> BoxFuture<'a, Result<()>> {
     let mut starts = Vec::new();
-    for id in ids.iter().cloned() {
+    for id in ids {
         let mut repeated = request.head();
         repeated.path = format!("/containers/{id}/start");
         starts.push(

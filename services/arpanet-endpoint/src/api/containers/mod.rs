@@ -82,6 +82,7 @@ pub(super) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
 async fn start_with_batch(api: &DockerApi, reference: &str, request: Request) -> Result<Response> {
     let (client, id) = (Client::of(&request), ContainerId::new(reference));
     let (site, inventories) = (&api.services.site, &api.services.inventories);
+    api.commands.check_no_lost_batch(id, client)?;
     let Some(mut batch) = api.commands.join_batch(id, client) else {
         api.commands.check(reference, client).await?;
         let nodes = site.nodes();

@@ -13,7 +13,8 @@ use super::journal::{Journal, Part};
 use super::{Command, Commands};
 use crate::api::compose::Client;
 use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKeyBuf, Status, labels};
-use crate::model::{AnyContainer, Generation, Order, Workload, stores_data};
+use crate::error::{Error, Result};
+use crate::model::{AnyContainer, Caller, Generation, Order, Workload, stores_data};
 use crate::services::replacement::driver::Companions;
 
 /// The starts of one run of Compose. They outlast its command, because each batched start must be repeated. The ids are those of its list.
@@ -134,6 +135,38 @@ impl Commands {
             let service = container.labels().get(labels::SERVICE);
             starts.lock().with_hooks.insert(service.to_owned());
         }
+    }
+
+    /// Fails if this agent has restarted in the middle of a run's starts, and can have lost a batch. That run would otherwise succeed without it.
+    pub(in crate::api) fn check_no_lost_batch(
+        &self,
+        id: &ContainerId,
+        client: Client,
+    ) -> Result<()> {
+        if client.trace_id().is_none() {
+            return Ok(());
+        }
+        if self.known_runs.get(&client).is_none() {
+            let site = &self.inventories.site;
+            let (nodes, caller) = (site.nodes(), Some(client.new_caller(site.local.node)));
+            let (mut started, mut unstarted) = (BTreeSet::new(), BTreeSet::new());
+            for known in nodes.containers() {
+                if Caller::of(known.labels()) != caller || known.id() == id {
+                    continue;
+                }
+                if known.is_unstarted() {
+                    unstarted.insert(known.unit());
+                } else {
+                    started.insert(known.unit());
+                }
+            }
+            if let Some(service) = started.intersection(&unstarted).next() {
+                let message = format!("arpanet2 has restarted during the starts of {service}");
+                return Err(Error::conflict(message).with_hint("run the command again"));
+            }
+        }
+        self.known_runs.insert(client, ());
+        Ok(())
     }
 
     /// Notes the request for a start. Returns `None` if that has joined a batch, and otherwise the batch that it ends.

@@ -51,6 +51,8 @@ pub(crate) struct Commands {
     by_project: Mutex<BTreeMap<String, Arc<Command>>>,
     beginning: Mutex<()>,
     pub(super) starts: Recent<Client, Arc<Mutex<Starts>>>,
+    /// The runs for which this agent has created or started a container.
+    pub(super) known_runs: Recent<Client>,
     pub(in crate::api) runs: Arc<Runs>,
 }
 
@@ -61,6 +63,7 @@ impl Commands {
             by_project: Mutex::default(),
             beginning: Mutex::default(),
             starts: Recent::new(aside::MAX_AGE),
+            known_runs: Recent::new(aside::MAX_AGE),
             runs: Arc::new(Runs::new(Arc::clone(&services.preparations))),
             services,
         }
@@ -134,6 +137,7 @@ impl Commands {
         let command = self
             .claim(all_labels, client, |journal| continues(journal, client))
             .await?;
+        self.known_runs.insert(client, ());
         command.note_routes();
         command.begin_step(client).await.map(Some)
     }

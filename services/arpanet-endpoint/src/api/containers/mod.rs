@@ -78,7 +78,7 @@ pub(super) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
     }
 }
 
-/// Handles a start. One of Compose can join a batch, or repeat the requests of one.
+/// Handles a start. Compose's starts of further replicas return at once, and the last start of their service applies them.
 async fn start_with_batch(api: &DockerApi, reference: &str, request: Request) -> Result<Response> {
     let (client, id) = (Client::of(&request), ContainerId::new(reference));
     let (site, inventories) = (&api.services.site, &api.services.inventories);
@@ -107,7 +107,7 @@ async fn start_with_batch(api: &DockerApi, reference: &str, request: Request) ->
     Ok(response)
 }
 
-/// Sends a request for a start to other containers. An error cancels none of them, because that could interrupt the undo.
+/// Repeats a start request for each of these containers. An error cancels none of them, because that could interrupt the undo.
 fn repeat_starts<'a>(
     api: &'a DockerApi,
     ids: Vec<ContainerIdBuf>,

@@ -24,8 +24,9 @@ impl RowResult {
     fn format(&self) -> String {
         let last = self.samples.len() - 1;
         let all = |value: fn(&Sample) -> f64| self.samples.iter().map(value).map(format_value);
-        let ratios = (1..=last).map(|index| self.growth(index, |it| it.milliseconds));
-        let output = Some(self.growth(last, |it| it.output_bytes)).filter(|it| it.is_finite());
+        let ratios = (1..=last).map(|index| self.growth(index, |sample| sample.milliseconds));
+        let output =
+            Some(self.growth(last, |sample| sample.output_bytes)).filter(|ratio| ratio.is_finite());
         format!(
             "| `{}` | {} | {} | {} | {} | {} |\n",
             self.row,
@@ -34,10 +35,10 @@ impl RowResult {
             } else {
                 ""
             },
-            all(|it| it.milliseconds).join(" / "),
+            all(|sample| sample.milliseconds).join(" / "),
             ratios.map(|ratio| format!("{ratio:.1}")).join(" / "),
             output.map_or_else(String::new, |ratio| format!("{ratio:.1}")),
-            all(|it| it.agent_milliseconds).join(" / "),
+            all(|sample| sample.agent_milliseconds).join(" / "),
         )
     }
 }
@@ -70,56 +71,65 @@ impl Results {
             self.sizes.iter().join(" | "),
             " ---: |".repeat(self.idle.len())
         );
-        let mut add_total = |title: &str, is_one: bool, value: fn(&Sample) -> f64| {
-            let rows = Vec::from_iter(self.with_scope(is_one));
-            let total = |index: usize| rows.iter().map(|it| value(&it.samples[index])).sum();
+        let mut add_total = |title: &str, concerns_one_project: bool, value: fn(&Sample) -> f64| {
+            let rows = Vec::from_iter(self.with_scope(concerns_one_project));
+            let total = |index: usize| {
+                rows.iter()
+                    .map(|result| value(&result.samples[index]))
+                    .sum()
+            };
             let seconds = |total: f64| format_value(total / 1e3);
             let totals = (0..self.sizes.len()).map(total).map(seconds).join(" | ");
             let title = title.replace("COUNT", &rows.len().to_string());
             text += &format!("| {title}, s | | {totals} | |\n");
         };
-        add_total("The COUNT rows for one project", true, |it| it.milliseconds);
-        add_total("Their processor time in the agents", true, |it| {
-            it.agent_milliseconds
+        add_total("The COUNT rows for one project", true, |sample| {
+            sample.milliseconds
         });
-        add_total("The COUNT other rows", false, |it| it.milliseconds);
-        add_total("Their processor time in the agents", false, |it| {
-            it.agent_milliseconds
+        add_total("Their processor time in the agents", true, |sample| {
+            sample.agent_milliseconds
+        });
+        add_total("The COUNT other rows", false, |sample| sample.milliseconds);
+        add_total("Their processor time in the agents", false, |sample| {
+            sample.agent_milliseconds
         });
         let mut add_idle = |title: &str, value: fn(&IdleCosts) -> f64| {
             let values = self.idle.iter().map(value).map(format_value).join(" | ");
             text += &format!("| {title} | {values} |\n");
         };
-        add_idle("Processor time of an idle agent, ms/s", |it| {
-            it.milliseconds_per_second
+        add_idle("Processor time of an idle agent, ms/s", |idle| {
+            idle.milliseconds_per_second
         });
-        add_idle("Resident memory of an agent, MiB", |it| {
-            it.resident_mebibytes
+        add_idle("Resident memory of an agent, MiB", |idle| {
+            idle.resident_mebibytes
         });
-        add_idle("Private memory of an agent, MiB", |it| it.private_mebibytes);
+        add_idle("Private memory of an agent, MiB", |idle| {
+            idle.private_mebibytes
+        });
 
         let last = self.sizes.len() - 1;
-        let time = |it: &Sample| it.milliseconds;
-        let ranked = |is_one, key: &dyn Fn(&RowResult) -> f64| {
-            let rows = self.with_scope(is_one);
+        let time = |sample: &Sample| sample.milliseconds;
+        let ranked = |concerns_one_project, key: &dyn Fn(&RowResult) -> f64| {
+            let rows = self.with_scope(concerns_one_project);
             rows.k_largest_by(RANKED_ROWS, |left, right| key(left).total_cmp(&key(right)))
         };
-        let beyond_output =
-            |it: &RowResult| it.growth(last, time) / it.growth(last, |it| it.output_bytes).max(1.0);
+        let beyond_output = |result: &RowResult| {
+            result.growth(last, time) / result.growth(last, |sample| sample.output_bytes).max(1.0)
+        };
         let rankings = [
-            ranked(true, &|it| it.samples[last].milliseconds),
-            ranked(false, &|it| it.samples[last].milliseconds),
-            ranked(true, &|it| it.growth(last.min(1), time)),
-            ranked(true, &|it| it.growth(last, time)),
+            ranked(true, &|result| result.samples[last].milliseconds),
+            ranked(false, &|result| result.samples[last].milliseconds),
+            ranked(true, &|result| result.growth(last.min(1), time)),
+            ranked(true, &|result| result.growth(last, time)),
             ranked(false, &beyond_output),
         ];
-        let rows = (rankings.into_iter().flatten()).unique_by(|it| std::ptr::from_ref(*it));
+        let rows = (rankings.into_iter().flatten()).unique_by(|result| std::ptr::from_ref(*result));
         let intro = "The slowest rows, and those that grow most:";
         format!("{text}\n{intro}\n\n{}", self.format_rows(rows))
     }
 
     fn with_scope(&self, concerns_one_project: bool) -> impl Iterator<Item = &RowResult> {
         let rows = self.rows.iter();
-        rows.filter(move |it| it.row.concerns_one_project == concerns_one_project)
+        rows.filter(move |result| result.row.concerns_one_project == concerns_one_project)
     }
 }

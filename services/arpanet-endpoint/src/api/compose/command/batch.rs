@@ -17,7 +17,9 @@ use crate::error::{Error, Result};
 use crate::model::{AnyContainer, Caller, Generation, Order, Workload, stores_data};
 use crate::services::replacement::driver::Companions;
 
-/// The starts of one run of Compose. They outlast its command, because each batched start must be repeated. The ids are those of its list.
+/// The starts of one run of Compose. They are kept outside of its journal, because a later command must not discard a batch.
+///
+/// The ids are those that Compose has got in its list.
 #[derive(Debug, Default)]
 pub(super) struct Starts {
     /// The new containers whose start the run has yet to request.
@@ -34,7 +36,7 @@ pub(super) struct Starts {
 pub(in crate::api) struct Batch {
     /// These replace no container, and start at the same time.
     pub(in crate::api) first_starts: Vec<ContainerIdBuf>,
-    /// The deploy of the last successor includes these. A request is repeated only if that has not given its container the name.
+    /// The deploy of the last successor includes these. Only those that the deploy has left unfinished get a start of their own.
     pub(in crate::api) successors: Vec<ContainerIdBuf>,
     /// The command and the key of the last successor, until its request has got its result.
     deploy: Option<(Arc<Command>, ContainerKeyBuf)>,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use arpanet_core::Result;
 use tokio::sync::{Mutex, Semaphore};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
 
 use crate::acme::{AccountKey, Issuer};
 use crate::certificate::Certificate;
@@ -29,14 +29,15 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 const FLOOD_PAUSE: Duration = Duration::from_secs(60 * 60);
 /// Each request for advice keeps its slot for this time. It also reads the directory, which Let's Encrypt serves 40 times a second.
 const MIN_ADVICE_TIME: Duration = Duration::from_millis(250);
-/// A failed order keeps its slot for this time. Each order requests a nonce, which Let's Encrypt serves 20 times a second.
-const MIN_FAILURE_TIME: Duration = Duration::from_millis(500);
+/// The least time between the starts of two orders. Each requests a nonce, which Let's Encrypt serves 20 times a second.
+const ORDER_INTERVAL: Duration = Duration::from_millis(60);
 
 /// What the tasks of all host names share.
 #[derive(Debug)]
 pub(crate) struct Orders {
     context: Arc<Context>,
     slots: Semaphore,
+    starts: Mutex<Interval>,
     /// A domain and its wildcard have the same TXT record, so the hash of the domain selects the slot.
     dns_slots: [Mutex<()>; CONCURRENT_DNS_ORDERS],
     reachability: Reachability,
@@ -70,9 +71,12 @@ fn queue(state: &State, host: &str) -> Queue {
 
 impl Orders {
     pub(crate) fn new(context: Arc<Context>) -> Self {
+        let mut starts = interval(ORDER_INTERVAL);
+        starts.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             context,
             slots: Semaphore::new(CONCURRENT_ORDERS),
+            starts: Mutex::new(starts),
             dns_slots: Default::default(),
             reachability: Reachability::new(),
         }
@@ -115,12 +119,10 @@ impl Orders {
         attempts.begin(node, addresses.clone(), now());
         // A certificate must be renewed also while all disks are full.
         let stored = context.secrets.put(&attempts_key, &attempts).await;
-        let (mut result, started) = (None, Instant::now());
+        let mut result = None;
         if !is_wildcard(host) {
+            self.starts.lock().await.tick().await;
             result = Some(issuer.order(host, state.issued.get(host)).await);
-        }
-        if matches!(result, Some(Err(_))) {
-            sleep_until(started + MIN_FAILURE_TIME).await;
         }
         drop(slot);
         if let Some(Err(failure)) = &mut result

@@ -22,6 +22,23 @@ pub(super) fn is_rate_limit(problem: &Problem) -> bool {
     kind(problem) == "rateLimited"
 }
 
+/// Whether the cause of an error can be that the issuer has lost the account.
+pub(super) fn can_concern_account(error: &instant_acme::Error) -> bool {
+    const OTHER_CAUSES: [&str; 7] = [
+        "caa",
+        "connection",
+        "dns",
+        "incorrectResponse",
+        "rateLimited",
+        "rejectedIdentifier",
+        "tls",
+    ];
+    match error {
+        instant_acme::Error::Api(problem) => !OTHER_CAUSES.contains(&kind(problem)),
+        _ => true,
+    }
+}
+
 /// Let's Encrypt also reports a paused name as a rate limit. Only a person ends that pause, by a link that is too long for a message.
 pub(crate) fn of_rate_limit(detail: &str) -> Failure {
     const MAX_LINK_BYTES: usize = 1_000;
@@ -161,6 +178,18 @@ fn of_problem(problem: &Problem) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refused_name_or_a_rate_limit_keeps_the_account() {
+        let concerns_account = |kind: &str| {
+            let json = serde_json::json!({"type": format!("urn:ietf:params:acme:error:{kind}")});
+            can_concern_account(&instant_acme::Error::Api(
+                serde_json::from_value(json).unwrap(),
+            ))
+        };
+        let kinds = ["rateLimited", "dns", "accountDoesNotExist", "unauthorized"];
+        assert_eq!(kinds.map(concerns_account), [false, false, true, true]);
+    }
 
     #[test]
     fn keeps_the_whole_link_that_ends_a_pause() {

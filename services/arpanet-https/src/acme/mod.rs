@@ -124,8 +124,10 @@ impl Issuer {
             Ok((chain, key)) => Certificate::parse(&chain, &key, Some(directory))
                 .map_err(|error| failure::of_client(&error)),
             Err(error) => {
-                // The issuer can have lost the account.
-                *self.account_url.lock().await = None;
+                // Each registration counts against the issuer's limits.
+                if failure::can_concern_account(&error) {
+                    *self.account_url.lock().await = None;
+                }
                 Err(failure::explain(&error, directory, client.retry_after()))
             }
         }

@@ -212,7 +212,7 @@ pub trait Deployments: fmt::Debug + Send + Sync + 'static {
     /// The containers of unreachable nodes are missing.
     ///
     /// # Errors
-    /// [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist.
+    /// [`NotFound`](crate::ErrorKind::NotFound) if the service does not exist. The call also fails if a reachable node cannot measure its containers.
     async fn usage(&self, name: &str) -> Result<Vec<ReplicaUsage>>;
 
     /// Same as [`usage`](Self::usage), for all containers of a project, with its volumes and images. An unknown project uses nothing.

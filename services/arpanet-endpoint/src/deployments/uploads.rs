@@ -16,7 +16,7 @@ use crate::images::tags::{Upload, normalize, owner};
 use crate::model::{DesiredStates, StoredRevision};
 use crate::services::Services;
 use crate::services::revisions::images::TAG_PREFIX;
-use crate::transport::response;
+use crate::transport::{Node, response};
 use crate::volumes;
 
 /// Returns a name with its tag.
@@ -88,7 +88,17 @@ pub(super) async fn list(services: &Services) -> Result<Vec<ImageStatus>> {
     let states = services.inventories.all_desired();
     let mut all = BTreeMap::<String, ImageStatus>::new();
     for (engine, list) in engines.into_iter().zip(lists) {
-        for image in list.unwrap_or_default() {
+        let images = match list {
+            Err(_)
+                if nodes
+                    .get(engine.node)
+                    .is_none_or(Node::is_known_as_unreachable) =>
+            {
+                continue;
+            }
+            list => list?,
+        };
+        for image in images {
             for name in tags_of(&image)
                 .into_iter()
                 .filter(|name| !name.starts_with(TAG_PREFIX))

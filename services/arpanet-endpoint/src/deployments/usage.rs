@@ -8,12 +8,11 @@ use futures_util::future::{OptionFuture, join_all, try_join_all};
 
 use super::{exists, missing, state, uploads};
 use crate::docker::labels;
-use crate::error::Fault;
 use crate::model::{AnyContainer, ContainerSummary, ServiceId};
 use crate::services::Services;
 use crate::services::samples::{self, Sample};
 use crate::services::sizes::MeasureVolumes;
-use crate::transport::Engine;
+use crate::transport::{Engine, Node};
 
 pub(super) async fn measure(services: &Services, service: &ServiceId) -> Result<Vec<ReplicaUsage>> {
     let all = measure_all(services, |known| {
@@ -71,7 +70,6 @@ async fn volume_sizes(engine: &Engine, names: BTreeSet<String>) -> BTreeMap<Stri
         .unwrap_or_default()
 }
 
-/// The containers of an engine that does not respond are missing.
 async fn measure_all(
     services: &Services,
     is_selected: impl Fn(&ContainerSummary) -> bool,
@@ -79,23 +77,21 @@ async fn measure_all(
     let (nodes, mut measurements) = (services.site.nodes(), Vec::new());
     for node in nodes.iter() {
         let selected = Vec::from_iter(node.containers().filter(|known| is_selected(known)));
-        if let Some(engine) = &node.engine {
-            measurements.push(measure_on(engine, selected));
-        }
+        measurements.push(measure_on(node, selected));
     }
     let mut all = try_join_all(measurements).await?.concat();
     all.sort_by(|left, right| left.replica.cmp(&right.replica));
     Ok(all)
 }
 
-async fn measure_on(
-    engine: &Engine,
-    containers: Vec<&ContainerSummary>,
-) -> Result<Vec<ReplicaUsage>> {
+/// Returns nothing for a node that the cluster's status shows as unreachable. Any other failure is an error, because nothing else would reveal the gap.
+async fn measure_on(node: &Node, containers: Vec<&ContainerSummary>) -> Result<Vec<ReplicaUsage>> {
+    let Some(engine) = &node.engine else {
+        return Ok(Vec::new());
+    };
     let samples = match samples::take(engine, &containers).await {
-        Ok(samples) => samples,
-        Err(error) if error.fault == Fault::Unsupported => return Err(error.into()),
-        Err(_) => return Ok(Vec::new()),
+        Err(_) if node.is_known_as_unreachable() => return Ok(Vec::new()),
+        result => result?,
     };
     let mut measurements = Vec::new();
     for known in containers {
@@ -107,7 +103,7 @@ async fn measure_on(
     Ok(join_all(measurements).await.into_iter().flatten().collect())
 }
 
-/// Returns `None` if the container is gone, or its engine does not respond.
+/// Returns `None` if the container is gone. The sizes stay unknown if the engine cannot measure them.
 async fn add_sizes(
     engine: &Engine,
     known: &ContainerSummary,
@@ -119,7 +115,11 @@ async fn add_sizes(
         sample.millicpus,
         sample.memory_bytes,
     );
-    let sized = engine.inspect_with_size(&known.id).await.ok()?;
+    let sized = match engine.inspect_with_size(&known.id).await {
+        Ok(sized) => sized,
+        Err(error) if error.is_not_found() => return None,
+        Err(_) => return Some(usage),
+    };
     let names = BTreeSet::from_iter(sized.writable_volumes());
     let (count, sizes) = (names.len(), volume_sizes(engine, names).await);
     usage.file_bytes = sized.file_bytes();

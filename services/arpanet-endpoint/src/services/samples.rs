@@ -51,6 +51,12 @@ pub(crate) async fn on_request(site: &Site, ids: Vec<String>) -> Result<BTreeMap
             Err(error) if error.is_not_found() || error.is_conflict() => continue,
             result => result?,
         };
+        // For a container that has ended, Docker responds with empty statistics.
+        if stats["memory_stats"]["usage"].is_null()
+            && stats["cpu_stats"]["system_cpu_usage"].is_null()
+        {
+            continue;
+        }
         let sample = Sample {
             millicpus: millicpus(&stats),
             memory_bytes: memory_bytes(&stats),

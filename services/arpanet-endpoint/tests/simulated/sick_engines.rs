@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use arpanet_core::ErrorKind;
 use arpanet_core::relocation::{FailoverSettings, MoveGoal};
 use arpanet_testkit::engine::Ailment;
 use serde_json::json;
@@ -53,6 +54,23 @@ async fn status_reports_each_ailment_within_30_seconds_and_its_end() {
         wait(15).await;
         assert_eq!(cluster.status(0).await, "");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn usage_omits_only_the_containers_of_nodes_that_status_reports() {
+    let cluster = start().await;
+    let api = cluster.api(0);
+    cluster.set_ailment(2, Ailment::BrokenStorage);
+    let usage = api.usage("shop/web").await.unwrap();
+    let unmeasured = usage.iter().filter(|own| own.file_bytes.is_none());
+    assert_eq!((usage.len(), unmeasured.count()), (3, 1));
+
+    cluster.set_ailment(2, Ailment::Frozen);
+    let error = api.usage("shop/web").await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    wait(30).await;
+    assert!(cluster.status(0).await.contains("has a frozen engine"));
+    assert_eq!(api.usage("shop/web").await.unwrap().len(), 2);
 }
 
 #[tokio::test(start_paused = true)]

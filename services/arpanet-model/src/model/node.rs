@@ -99,6 +99,11 @@ impl<L: Link> Node<L> {
             .is_some_and(|engine| engine.state().hangs)
     }
 
+    /// Whether the node is down or hidden, or has reported that its engine hangs or is stopped.
+    pub fn is_known_as_unreachable(&self) -> bool {
+        self.reachable_agent().is_none() || self.hangs() || self.is(|info| info.is_stopped)
+    }
+
     /// Whether its inventory has all changes that a command has announced.
     pub fn has_current_inventory(&self) -> bool {
         let has_synced = |engine: &L| engine.state().uptime >= SYNC_TIME;

@@ -21,7 +21,7 @@ pub enum Ailment {
     DiskFull,
     /// Its host reports a full disk, and it creates containers with the last space, but it starts none.
     DiskNearlyFull,
-    /// It creates no container, although its disk has room.
+    /// It creates no container, although its disk has room, and cannot measure the size of one.
     BrokenStorage,
 }
 

@@ -209,6 +209,9 @@ impl EngineState {
         let (id, is_running) = (&container.id.clone(), container.is_running());
         match action {
             "json" if request.is_true("size") => {
+                if self.ailment() == Some(Ailment::BrokenStorage) {
+                    return Err((500, "error calculating the size".to_owned()));
+                }
                 let mut inspected = container.inspected();
                 inspected["SizeRw"] = container.file_bytes.into();
                 return Ok((200, inspected));

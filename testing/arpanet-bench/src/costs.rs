@@ -14,7 +14,7 @@ use crate::failure::{Failure, Outcome};
 use crate::lab_hosts::{HOST_COUNT, LabHosts, time};
 use crate::labs::{Labs, find_build, with_labs};
 use crate::page;
-use crate::report::{format_value, median};
+use crate::report::{Machine, format_value, median};
 
 const EVENTS: usize = 20;
 const IDLE_TIME: Duration = Duration::from_secs(5);
@@ -323,7 +323,7 @@ async fn measure(labs: &mut Labs, program: &Path, args: &CostArgs) -> Result<Mea
 
 /// Prints a table with one column per program.
 pub(crate) async fn run(args: CostArgs) -> Result<()> {
-    let mut columns = Vec::new();
+    let (machine, mut columns) = (Machine::detect(), Vec::new());
     for program in &args.programs {
         columns.push(with_labs(async |labs| measure(labs, program, &args).await).await?);
     }
@@ -334,5 +334,6 @@ pub(crate) async fn run(args: CostArgs) -> Result<()> {
         let values = columns.iter().map(|column| format_value(column[row].1));
         table += &format!("| {name} | {} |\n", values.format(" | "));
     }
+    table += &format!("\nMachine: {machine}.\n");
     page::print_and_replace_section(args.page.as_deref(), "costs", &table)
 }

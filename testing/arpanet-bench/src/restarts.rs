@@ -19,6 +19,7 @@ use crate::failure::Outcome;
 use crate::lab_hosts::{LabHosts, open_namespace, retry};
 use crate::labs::{find_build, with_labs};
 use crate::page;
+use crate::report::Machine;
 
 /// Each host has its own copy, which an upgrade replaces.
 const PROGRAM: &str = "/var/lib/bin/arpanet2";
@@ -230,6 +231,7 @@ fn measure(hosts: &LabHosts, name: &str, args: &RestartArgs) -> Outcome<String> 
 
 /// Prints a table with one row per program and kind of restart.
 pub(crate) async fn run(args: RestartArgs) -> Result<()> {
+    let machine = Machine::detect();
     let mut table = "| program | event | failed lookups | slowest lookup, ms | median TCP pause, ms | longest TCP pause, ms |\n\
                      | --- | --- | ---: | ---: | ---: | ---: |\n"
         .to_owned();
@@ -239,5 +241,6 @@ pub(crate) async fn run(args: RestartArgs) -> Result<()> {
         let rows = move |hosts: &LabHosts| measure(hosts, &name, &args);
         table += &with_labs(async |labs| labs.measure_build(&build, 2, true, rows).await).await?;
     }
+    table += &format!("\nMachine: {machine}.\n");
     page::print_and_replace_section(args.page.as_deref(), "restarts", &table)
 }

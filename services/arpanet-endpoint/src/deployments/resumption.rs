@@ -10,10 +10,10 @@ use arpanet_core::deployment::{RollbackAction, RollbackRequest};
 use tokio::sync::mpsc;
 
 use super::project::{self, Execution};
-use super::target;
+use super::{run_state, target};
 use crate::decisions::rollback::{Candidate, Step, plan};
 use crate::inventory::Deferred;
-use crate::model::{Caller, CallerKind, Intent, OperationKind, Project, ServiceId};
+use crate::model::{Caller, CallerKind, Intent, OperationKind, Project, RunState, ServiceId};
 use crate::services::Services;
 use crate::services::operations::{self, Claimant};
 use crate::services::revisions::failures::{self, NewFailure};
@@ -68,11 +68,24 @@ pub(crate) async fn undo(
         if is_overtaken(services, step) {
             continue;
         }
-        if let Err(error) = Box::pin(execution.take(step)).await {
+        if let Err(error) = Box::pin(take_and_keep_stops(&execution, step)).await {
             tracing::warn!(%service, kind = ?error.kind(), "could not undo a failed deploy");
         }
     }
     operations::end(inventories, name, &call.caller).await;
+}
+
+/// Takes a step of an undo. That starts all replicas, so those that a client has stopped are stopped again.
+async fn take_and_keep_stops(execution: &Execution<'_>, step: &Step<'_>) -> Result<()> {
+    let (services, service) = (&*execution.services, step.candidate.desired.service());
+    let desired = services.inventories.desired(&service);
+    let mut stopped = Vec::from_iter(desired.numbers());
+    stopped.retain(|number| matches!(desired.run_state(*number), Some(RunState::Stopped(_))));
+    execution.take(step).await?;
+    if stopped.is_empty() {
+        return Ok(());
+    }
+    run_state::stop_replicas(services, &service, &stopped).await
 }
 
 /// Whether a command has stopped or removed the service of a step since the plan.

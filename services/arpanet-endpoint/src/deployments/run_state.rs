@@ -113,6 +113,28 @@ pub(super) async fn stop(services: &Services, service: &ServiceId) -> Result<()>
     call.stop_all(RunState::Stopped(0)).await.map(drop)
 }
 
+/// Stops those replicas of a service that have these numbers, and are reachable.
+pub(super) async fn stop_replicas(
+    services: &Services,
+    service: &ServiceId,
+    numbers: &[u32],
+) -> Result<()> {
+    let call = Call::new(services, service, mpsc::channel(1).0);
+    for member in call.settle().await? {
+        let nodes = services.site.nodes();
+        if numbers.contains(&member.number)
+            && let Some(engine) = nodes.engine(member.node)
+        {
+            let container = engine.inspect(&member.id).await?;
+            (services.inventories)
+                .store_run_state(&container, RunState::Stopped(0), Deferred::default())
+                .await?;
+            call.stop(engine, &member).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Stops a service that has exceeded its disk limit. The caller has its lock.
 pub(super) async fn stop_above_disk_limit(services: &Services, service: &ServiceId) -> Result<()> {
     let call = Call::new(services, service, mpsc::channel(1).0);

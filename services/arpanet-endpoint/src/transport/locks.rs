@@ -94,8 +94,10 @@ pub(crate) enum ClusterLock {
     reason = "`Debug` turns the values into the name of the lock"
 )]
 pub(crate) enum LocalLock<'a> {
-    /// A request of this client waits for the lock of this project. It is the only local lock that precedes cluster locks.
+    /// A request of this client waits for the lock of this project. Only it and [`Announcement`](Self::Announcement) precede cluster locks.
     Claim(&'a str, Option<u128>),
+    /// A request of this client ends its creations in this project. It precedes [`Claim`](Self::Claim).
+    Announcement(&'a str, Option<u128>),
     /// A task continues the deploy of this service. It never waits for this lock, and takes that of the service afterwards.
     Resumption(&'a ServiceId),
     /// The same for a task that repairs this service.

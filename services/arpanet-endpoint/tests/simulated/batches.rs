@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use arpanet_core::cluster::NodeResources;
 use arpanet_testkit::engine::{Container, Host};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -56,9 +57,12 @@ async fn create(compose: &Compose, project: &[Spec]) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn the_first_replica_starts_alone_and_then_two_on_each_host() {
-    for is_version_5 in [false, true] {
+    for version in ["2.40", "5.5", "5.8"] {
         let (cluster, project) = (&with_first_version(12).await, project(12));
-        let compose = Compose::new(cluster, 1, is_version_5);
+        let compose = match version {
+            "5.8" => Compose::version_5_8(cluster, 1),
+            _ => Compose::new(cluster, 1, version == "5.5"),
+        };
         let mut most = 0;
         let watch = async {
             loop {
@@ -84,6 +88,35 @@ async fn the_first_replica_starts_alone_and_then_two_on_each_host() {
         wait(10).await;
         assert_eq!(cluster.release_lines(2).await[0], "2 Changed web");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_that_uses_over_half_of_its_memory_starts_one_replica_at_a_time() {
+    let (cluster, project) = (&with_first_version(12).await, project(12));
+    for (host, used) in [3, 3, 5].into_iter().enumerate() {
+        let mut resources = NodeResources::default();
+        (resources.memory_bytes, resources.memory_used_bytes) = (8 << 30, used << 30);
+        let node = cluster.node(host);
+        node.publish_resources(&resources).await.unwrap();
+    }
+    cluster.settle().await;
+    let compose = Compose::new(cluster, 1, false);
+    let mut most = [0; 3];
+    let watch = async {
+        loop {
+            for (most, count) in most.iter_mut().zip(launched(cluster)) {
+                *most = count.max(*most);
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::select! {
+        result = with_programs(cluster, compose.up(&project, 2)) => result.unwrap(),
+        never = watch => never,
+    }
+    assert_eq!(most, [2, 2, 1]);
+    let has_new_version = |line: &String| line.ends_with(" 2 running");
+    assert!(containers(cluster).iter().all(has_new_version));
 }
 
 #[tokio::test(start_paused = true)]
@@ -173,6 +206,66 @@ async fn a_replica_that_a_user_stops_during_the_deploy_stays_stopped() {
     let (result, ()) = with_programs(cluster, deploy).await;
     let is_restarted = containers(cluster).contains(&"shop-web-2 2 running".to_owned());
     assert!(!is_restarted, "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_a_user_stops_before_its_replacement_stays_stopped_after_the_undo() {
+    let (cluster, project) = (&with_first_version(4).await, project(4));
+    let compose = Compose::new(cluster, 0, false);
+    let test = async {
+        let ids = create(&compose, &project).await;
+        for own in &ids[..3] {
+            compose.docker.act("start", own).await.unwrap();
+        }
+        let listed = compose.docker.inspect(&ids[1]).await.unwrap();
+        let number = &listed["Config"]["Labels"]["com.docker.compose.container-number"];
+        let name = format!("shop-web-{}", number.as_str().unwrap());
+        cluster.docker(1).act("stop", &name).await.unwrap();
+        compose.docker.act("start", &ids[3]).await.unwrap_err();
+        wait(90).await;
+        name
+    };
+    let name = with_programs(cluster, test).await;
+    let (stopped, others): (Vec<_>, Vec<_>) =
+        (containers(cluster).into_iter()).partition(|line| line.starts_with(&name));
+    assert_eq!(stopped, [format!("{name} 1 exited")]);
+    let is_old = |line: &String| line.ends_with(" 1 running");
+    assert!(others.len() == 3 && others.iter().all(is_old), "{others:?}");
+    assert!(!cluster.status(0).await.contains("crashed"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_of_a_first_up_skips_a_replica_that_a_user_has_stopped_meanwhile() {
+    let (cluster, project) = (&SimulatedCluster::with_images().await, project(5));
+    let compose = Compose::new(cluster, 0, false);
+    let test = async {
+        let ids = create(&compose, &project).await;
+        for own in &ids[..4] {
+            compose.docker.act("start", own).await.unwrap();
+        }
+        cluster.docker(1).act("stop", &ids[2]).await.unwrap();
+        compose.docker.act("start", &ids[4]).await.unwrap();
+        wait(90).await;
+        ids
+    };
+    let ids = with_programs(cluster, test).await;
+    let stopped = all(cluster).into_iter().filter(|own| !own.is_running());
+    assert_eq!(Vec::from_iter(stopped.map(|own| own.id)), [&*ids[2]]);
+    assert_eq!(cluster.release_lines(2).await, ["1 Added web"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_up_that_completes_an_interrupted_first_one_adds_the_first_release() {
+    let (cluster, project) = (&SimulatedCluster::with_images().await, project(5));
+    let test = async {
+        let compose = Compose::new(cluster, 0, false);
+        let ids = create(&compose, &project).await;
+        compose.docker.act("start", &ids[0]).await.unwrap();
+        wait(30).await;
+        assert_comes_up(cluster, &Compose::new(cluster, 1, false), &project, 2).await;
+    };
+    with_programs(cluster, test).await;
+    assert_eq!(cluster.release_lines(2).await, ["1 Added web"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -169,6 +169,8 @@ pub(crate) struct Docker {
     connect: Box<dyn Fn() -> DuplexStream>,
     /// The trace id of the current run of Compose. `None` for other clients.
     trace_id: Mutex<Option<u128>>,
+    /// The version that its runs of Compose report.
+    pub(crate) compose_version: &'static str,
     /// The time that each request for a stop needs to arrive.
     pub(crate) stop_delay: Duration,
     /// The number of requests until one is delayed, and its delay.
@@ -184,6 +186,7 @@ impl Docker {
         Self {
             connect: Box::new(connect),
             trace_id: Mutex::default(),
+            compose_version: "v5.5.1",
             stop_delay: Duration::ZERO,
             delay: Mutex::default(),
             created: Mutex::default(),
@@ -194,6 +197,14 @@ impl Docker {
     /// Gives the further requests the headers of a new run of Compose.
     pub(crate) fn begin_compose_run(&self) {
         *self.trace_id.lock() = Some(rand::random());
+    }
+
+    /// Lists containers as a client that does not belong to the run of Compose.
+    pub(crate) async fn list_outside_of_run(&self, filters: Value) -> Outcome<Vec<Value>> {
+        let trace_id = self.trace_id.lock().take();
+        let listed = self.try_list(filters).await;
+        *self.trace_id.lock() = trace_id;
+        listed
     }
 
     /// Continues the run of Compose with the connections of another client, as after a restart of the agent.
@@ -207,7 +218,7 @@ impl Docker {
             Some(trace) => {
                 let span = rand::random::<u64>();
                 vec![
-                    ("user-agent", "compose/test".to_owned()),
+                    ("user-agent", format!("compose/{}", self.compose_version)),
                     ("traceparent", format!("00-{trace:032x}-{span:016x}-01")),
                 ]
             }

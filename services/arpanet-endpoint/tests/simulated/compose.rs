@@ -1,4 +1,4 @@
-//! `compose up` for services that depend on each other, in the order of Compose 2.40 and of 5.5, and the programs of their containers.
+//! `compose up` for services that depend on each other, in the order of Compose 2.40, 5.5 and 5.8, and the programs of their containers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -195,6 +195,8 @@ pub(crate) struct Compose {
     pub(crate) docker: Docker,
     /// Compose 5 sends one start at a time, and stops a container only once.
     is_version_5: bool,
+    /// Up to version 5.5, Compose lists the project before its starts.
+    announces_starts: bool,
     /// The option `--wait`.
     pub(crate) waits: bool,
     /// The option `--remove-orphans`.
@@ -211,11 +213,18 @@ impl Compose {
         Self {
             docker,
             is_version_5,
+            announces_starts: true,
             waits: false,
             removes_orphans: false,
             start_delay: Duration::ZERO,
             start_lock: Mutex::new(()),
         }
+    }
+
+    pub(crate) fn version_5_8(cluster: &SimulatedCluster, host: usize) -> Self {
+        let mut compose = Self::new(cluster, host, true);
+        (compose.docker.compose_version, compose.announces_starts) = ("v5.8.1", false);
+        compose
     }
 
     /// Returns the listed containers of a service, in the order of their names.
@@ -242,7 +251,12 @@ impl Compose {
             "com.docker.compose.project=shop",
             "com.docker.compose.oneoff=False",
         ];
-        let listed = &self.docker.try_list(json!({"label": filter})).await?;
+        let filters = json!({"label": filter});
+        let listed = &if self.announces_starts {
+            self.docker.try_list(filters).await?
+        } else {
+            self.docker.list_outside_of_run(filters).await?
+        };
         let started = &BTreeMap::from_iter(
             project
                 .iter()

@@ -82,6 +82,7 @@ mod stopped_services;
 mod successors;
 mod tags;
 mod tenants;
+mod unannounced;
 mod uploads;
 mod url_options;
 mod url_readiness;

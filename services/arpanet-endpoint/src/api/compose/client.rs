@@ -6,11 +6,27 @@ use hyper::header::USER_AGENT;
 use crate::model::{Caller, CallerKind};
 use crate::transport::Request;
 
+/// The first version of Compose that can begin its starts without the [list](super::command::precedes_starts) that shows the end of its creations.
+const FIRST_UNANNOUNCING_VERSION: (u32, u32) = (5, 6);
+
+/// Whether the `User-Agent` of Compose names a version that announces its starts. Some builds report only `dev`, and can be of any version.
+fn announces_starts(agent: &str) -> bool {
+    let version = agent.trim_start_matches("compose/").trim_start_matches('v');
+    let mut numbers = version.split('.').map(str::parse::<u32>);
+    match (numbers.next(), numbers.next()) {
+        (Some(Ok(major)), Some(Ok(minor))) => (major, minor) < FIRST_UNANNOUNCING_VERSION,
+        _ => false,
+    }
+}
+
 /// The sender of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Client {
     /// One run of Compose, whose requests all have one trace id in their header `traceparent`. Runs without that header look alike.
-    Compose { trace_id: Option<u128> },
+    Compose {
+        trace_id: Option<u128>,
+        announces_starts: bool,
+    },
     /// Any other program. It can have another trace id in each request.
     Other,
 }
@@ -18,12 +34,27 @@ pub(crate) enum Client {
 impl Client {
     pub(crate) fn of(request: &Request) -> Self {
         let header = |name: &str| request.headers.get(name)?.to_str().ok();
-        if !header(USER_AGENT.as_str()).is_some_and(|agent| agent.starts_with("compose/")) {
+        let agent = header(USER_AGENT.as_str()).unwrap_or_default();
+        if !agent.starts_with("compose/") {
             return Self::Other;
         }
         let digits = header("traceparent").and_then(|value| value.split('-').nth(1));
         let trace_id = digits.and_then(|digits| u128::from_str_radix(digits, 16).ok());
-        Self::Compose { trace_id }
+        Self::Compose {
+            trace_id,
+            announces_starts: announces_starts(agent),
+        }
+    }
+
+    /// Whether it is a run of Compose whose starts can be [unannounced](super::command).
+    pub(super) const fn is_unannouncing(self) -> bool {
+        matches!(
+            self,
+            Self::Compose {
+                announces_starts: false,
+                ..
+            }
+        )
     }
 
     pub(crate) const fn is_compose(self) -> bool {
@@ -44,8 +75,26 @@ impl Client {
 
     pub(in crate::api) const fn trace_id(self) -> Option<u128> {
         match self {
-            Self::Compose { trace_id } => trace_id,
+            Self::Compose { trace_id, .. } => trace_id,
             Self::Other => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::announces_starts;
+
+    #[test]
+    fn only_known_versions_before_5_6_announce_their_starts() {
+        for version in ["2.26.1-4", "v2.40.3-desktop.1", "2.37.1+ds1", "v5.5.1"] {
+            assert!(announces_starts(&format!("compose/{version}")), "{version}");
+        }
+        for version in ["v5.6.0", "5.10.0", "v6.0.0", "dev", "051fa5e"] {
+            assert!(
+                !announces_starts(&format!("compose/{version}")),
+                "{version}"
+            );
         }
     }
 }

@@ -16,6 +16,8 @@ use crate::transport::{ClientConnection, Recent, Request};
 
 /// The time in which a run sends its next request, unless it only waits for events or logs.
 const ACTIVITY_TIME: Duration = Duration::from_secs(5);
+/// The time in which the creation of a container follows that of a network or a volume.
+const PREPARATION_TIME: Duration = Duration::from_secs(10);
 
 /// The runs of this node's clients.
 #[derive(Debug)]
@@ -27,6 +29,10 @@ pub(in crate::api) struct Runs {
     active: Recent<Client>,
     /// See [`is_converging`](Self::is_converging).
     converging: Recent<Client, bool>,
+    /// The runs that have requested a container, and have not begun their starts.
+    creating: Recent<Client>,
+    /// The runs that have just requested a network or a volume.
+    preparing_creation: Recent<Client>,
     preparations: Arc<Preparations>,
     /// The runs that have reached their project, so that a later inspection of an image is no preparation.
     prepared: Recent<Client>,
@@ -56,6 +62,8 @@ impl Runs {
             followers: Mutex::default(),
             active: Recent::new(ACTIVITY_TIME),
             converging: Recent::new(aside::MAX_AGE),
+            creating: Recent::new(aside::MAX_AGE),
+            preparing_creation: Recent::new(PREPARATION_TIME),
         }
     }
 
@@ -67,6 +75,13 @@ impl Runs {
                 self.converging.insert(client, true);
                 // `compose watch` deploys several times in one run.
                 self.undone.remove(&client);
+            }
+            match request.path.as_str() {
+                "/containers/create" => self.creating.insert(client, ()),
+                "/networks/create" | "/volumes/create" => {
+                    self.preparing_creation.insert(client, ());
+                }
+                _ => {}
             }
             if self.has_inspected_images(client) && self.prepared.get(&client).is_none() {
                 self.preparations.note_request(trace_id, connection);
@@ -119,6 +134,15 @@ impl Runs {
     pub(super) fn end_convergence(&self, client: Client) {
         self.end_preparation(client);
         self.converging.insert(client, false);
+        self.creating.remove(&client);
+    }
+
+    pub(super) fn has_created_container(&self, client: Client) -> bool {
+        self.creating.get(&client).is_some()
+    }
+
+    pub(super) fn is_preparing_creation(&self, client: Client) -> bool {
+        self.preparing_creation.get(&client).is_some()
     }
 
     pub(super) fn is_connected(&self, client: Client) -> bool {

@@ -1,7 +1,7 @@
 //! Stops or removes a container of a reachable engine for a client, and stores that in the desired state of its service.
 
 use crate::api::{Client, DockerApi, compose};
-use crate::docker::Container;
+use crate::docker::{Container, labels};
 use crate::error::Result;
 use crate::model::{AnyContainer, RunState};
 use crate::services::replacement::ending::End;
@@ -59,9 +59,12 @@ pub(super) async fn remove(
     let live = Inspected::new(inventories, engine, container);
     let is_forced = request.query.is_true("force");
     let step = api.commands.step(container.labels(), client).await?;
-    if let Some(step) = &step
-        && step.hold_removal(container).await?
+    if let Some(own) = &step
+        && own.hold_removal(container).await?
     {
+        drop(step);
+        let project = container.labels().get(labels::PROJECT);
+        api.commands.apply_lone_removals(project, client).await?;
         return Ok(response::done());
     }
     let is_aside = async || match &step {

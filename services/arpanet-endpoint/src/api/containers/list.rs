@@ -14,7 +14,7 @@ use crate::api::compose::{applied, command, files};
 use crate::api::images::containers::{translate_ancestors, translate_lists};
 use crate::api::networks::ids;
 use crate::api::{Client, DockerApi};
-use crate::docker::{Container, Json, labels};
+use crate::docker::{Container, Json, Status, labels};
 use crate::error::Result;
 use crate::inventory::{Found, Inventories, LostContainer, last_seen};
 use crate::model::{AnyContainer, ContainerSummary};
@@ -274,7 +274,10 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     if let Some(project) = project.filter(|_| can_act) {
         api.commands.note_shown(&project, client, &containers);
         if precedes_starts {
-            (api.commands).note_coming_starts(&project, client, &containers);
+            api.commands.note_coming_starts(&project, client, |key, _| {
+                let listed = containers.iter().find(|listed| listed.key() == key)?;
+                (listed.status() == Status::Created).then(|| listed.id().to_owned())
+            });
         }
     }
     let listed = containers.into_iter().map(|container| container.json);

@@ -81,6 +81,7 @@ async fn start_with_batch(api: &DockerApi, reference: &str, request: Request) ->
     let (client, id) = (Client::of(&request), ContainerId::new(reference));
     let (site, inventories) = (&api.services.site, &api.services.inventories);
     api.commands.check_no_lost_batch(id, client)?;
+    api.commands.announce_first_start(id, client).await?;
     let Some(mut batch) = api.commands.join_batch(id, client) else {
         api.commands.check(reference, client).await?;
         let nodes = site.nodes();
@@ -115,9 +116,13 @@ fn repeat_starts<'a>(
     for id in ids {
         let mut repeated = request.head();
         repeated.path = format!("/containers/{id}/start");
-        starts.push(
-            async move { call_in_command(api, id.as_str(), "start", repeated).await }.boxed(),
-        );
+        let start = async move {
+            if api.commands.skip_if_stopped(&id, Client::of(&repeated)) {
+                return Ok(response::done());
+            }
+            call_in_command(api, id.as_str(), "start", repeated).await
+        };
+        starts.push(start.boxed());
     }
     let limit = MAX_STEPS_PER_NODE * api.services.site.nodes().engines().count().max(1);
     let results = stream::iter(starts).buffer_unordered(limit);

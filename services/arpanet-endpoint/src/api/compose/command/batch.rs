@@ -12,14 +12,18 @@ use tokio_util::sync::CancellationToken;
 use super::journal::{Journal, Part};
 use super::{Command, Commands};
 use crate::api::compose::Client;
-use crate::docker::{Container, ContainerId, ContainerIdBuf, ContainerKeyBuf, Status, labels};
+use crate::docker::{
+    Container, ContainerId, ContainerIdBuf, ContainerKey, ContainerKeyBuf, labels,
+};
 use crate::error::{Error, Result};
-use crate::model::{AnyContainer, Caller, Generation, Order, Workload, stores_data};
+use crate::model::{
+    AnyContainer, Caller, Generation, Order, Place, RunState, Workload, stores_data,
+};
 use crate::services::replacement::driver::Companions;
 
 /// The starts of one run of Compose. They are kept outside of its journal, because a later command must not discard a batch.
 ///
-/// The ids are those that Compose has got in its list.
+/// The ids are those that Compose has got in its list, or from its creations.
 #[derive(Debug, Default)]
 pub(super) struct Starts {
     /// The new containers whose start the run has yet to request.
@@ -107,12 +111,14 @@ impl Journal {
 }
 
 impl Commands {
-    /// Notes the list on which a run of Compose bases its starts. It requests one for each replica of a service that does not run.
+    /// Notes that a run of Compose is about to request the starts of its new containers.
+    ///
+    /// `id_of` returns the id by which the run knows a container, or `None` if it will not start that.
     pub(in crate::api) fn note_coming_starts(
         &self,
         project: &str,
         client: Client,
-        shown: &[Container],
+        id_of: impl Fn(&ContainerKey, &ContainerId) -> Option<ContainerIdBuf>,
     ) {
         let has_batch =
             (self.starts.get(&client)).is_some_and(|own| !own.lock().batched.is_empty());
@@ -125,14 +131,12 @@ impl Commands {
         if let Some(command) = self.of_run(project, client) {
             let journal = command.journal.lock();
             // After a restart, `check_no_lost_batch` finds only the containers that this run has created. So no others join a batch.
-            let is_own_new = |listed: &&Container| {
-                let known = nodes.container(listed.id());
-                listed.status() == Status::Created
-                    && known.is_some_and(|(_, known)| Caller::of(known.labels()) == caller)
-            };
-            for listed in shown.iter().filter(is_own_new) {
-                if let Some(new) = journal.created.iter().find(|new| new.key() == listed.key()) {
-                    starts.coming.insert(listed.id().to_owned(), new.clone());
+            for new in &journal.created {
+                if let Some(id) = id_of(new.key(), &new.id)
+                    && let Some((_, known)) = nodes.container(&id)
+                    && Caller::of(known.labels()) == caller
+                {
+                    starts.coming.insert(id, new.clone());
                 }
             }
         }
@@ -176,6 +180,24 @@ impl Commands {
         }
         self.known_runs.insert(client, ());
         Ok(())
+    }
+
+    /// Returns whether a client has stopped a new replica since its start has joined a batch. That start then counts as done.
+    pub(in crate::api) fn skip_if_stopped(&self, id: &ContainerId, client: Client) -> bool {
+        let nodes = self.inventories.site.nodes();
+        let Some((_, known)) = nodes.container(id) else {
+            return false;
+        };
+        let state = (self.inventories.desired(&known.unit())).run_state(known.number());
+        if known.place() != Place::Current || !matches!(state, Some(RunState::Stopped(_))) {
+            return false;
+        }
+        if let Some(command) = self.of_run(known.labels().get(labels::PROJECT), client) {
+            let mut journal = command.journal.lock();
+            journal.requested.insert(known.key().to_owned());
+            journal.started.insert(known.key().to_owned());
+        }
+        true
     }
 
     /// Notes the request for a start. Returns `None` if that has joined a batch, and otherwise the batch that it ends.

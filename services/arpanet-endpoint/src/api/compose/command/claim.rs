@@ -31,6 +31,11 @@ fn latest_of_each_service<'a, C: AnyContainer>(
     all.into_iter().filter_map(with_service).collect()
 }
 
+/// Whether a container waits for its first start by Compose.
+fn awaits_start(known: &ContainerSummary) -> bool {
+    known.is_unstarted() && known.managed_service().is_some() && known.is_from_client()
+}
+
 impl Commands {
     /// Returns the revision of the latest container of each service of Compose.
     fn revisions(&self, project: &str) -> BTreeSet<(ServiceId, String)> {
@@ -130,16 +135,21 @@ impl Commands {
     }
 
     /// Lets an `up` that has created nothing take over from an interrupted one, whose undo would otherwise follow its success.
+    ///
+    /// A project's first `up` has no undo, and so no stored operation. Its successor must add the first release.
     async fn continue_interrupted(
         &self,
         project: &str,
         client: Client,
     ) -> Result<Option<Arc<Command>>> {
         let states = self.inventories.project(project);
-        if !states
-            .operations()
-            .any(|(_, own)| own.kind == OperationKind::Up)
-        {
+        let has_operation = (states.operations()).any(|(_, own)| own.kind == OperationKind::Up);
+        let nodes = self.inventories.site.nodes();
+        let is_left_over = |known: &ContainerSummary| {
+            known.labels().get(labels::PROJECT) == project && awaits_start(known)
+        };
+        let is_first = states.current_release().is_none() && nodes.containers().any(is_left_over);
+        if !(has_operation || is_first) {
             return Ok(None);
         }
         let all_labels = json!({labels::PROJECT: project});
@@ -246,16 +256,19 @@ impl Command {
             return;
         };
         let (nodes, states) = (self.nodes(), self.inventories.project(&self.project));
+        let is_first = states.current_release().is_none();
         let is_left_over = |known: &ContainerSummary| {
             let caller = Caller::of(known.labels());
+            let has_operation =
+                (states.operations()).any(|(_, earlier)| Some(&earlier.caller) == caller.as_ref());
             known.is_unstarted()
                 && !self.journal.lock().has(&known.id)
-                && states
-                    .operations()
-                    .any(|(_, earlier)| Some(&earlier.caller) == caller.as_ref())
+                && (has_operation || (is_first && awaits_start(known)))
         };
         for (part, _) in self.inspect_all(is_left_over).await {
-            self.journal.lock().created.push(part);
+            let mut journal = self.journal.lock();
+            journal.created.push(part);
+            journal.is_continuation |= is_first;
         }
         let (services, has_release) = {
             let mut journal = self.journal.lock();

@@ -24,6 +24,7 @@ pub(in crate::api) mod release;
 mod scale;
 pub(in crate::api) mod starts;
 mod takeover;
+mod unannounced;
 mod undo;
 mod urls;
 
@@ -62,6 +63,8 @@ pub(in crate::api) fn project_of(filters: &Filters) -> Option<&str> {
 }
 
 /// Whether these are the filters of the list with which Compose begins its starts. Its other lists also require the hash of a service.
+///
+/// From version 5.6 on, the starts are [`unannounced`].
 pub(in crate::api) fn precedes_starts(filters: &Filters) -> bool {
     let all = filters.get("label");
     all.len() == 2 && all.contains(&format!("{}=False", labels::ONE_OFF))

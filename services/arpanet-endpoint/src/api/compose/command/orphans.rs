@@ -325,6 +325,11 @@ impl Commands {
     /// Applies a client's held requests before its first start, except for the orphans and replicas that a new container might replace.
     pub(in crate::api) async fn end_creations(&self, client: Client) -> Result<()> {
         self.runs.end_convergence(client);
+        self.apply_held(client).await
+    }
+
+    /// Same as [`end_creations`](Self::end_creations), but further stops of the client are held, too.
+    pub(super) async fn apply_held(&self, client: Client) -> Result<()> {
         let Some(step) = self.step_with_held(client).await? else {
             return Ok(());
         };

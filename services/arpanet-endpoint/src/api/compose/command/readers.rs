@@ -81,6 +81,7 @@ impl Commands {
             while commands.can_act(&project, client) {
                 sleep(POLL_INTERVAL).await;
             }
+            commands.announce_idle_run(&project, client).await;
             drop(pauses);
         });
     }

@@ -77,11 +77,15 @@ impl Commands {
         let pauses = join_all(Vec::from_iter(requests)).await;
         self.runs.note_activity(client);
         let (commands, project) = (Arc::clone(self), project.to_owned());
+        // Other commands than `up` can inspect images after their list.
+        let can_be_up = self.runs.has_inspected_images(client);
         site.spawn(async move {
             while commands.can_act(&project, client) {
                 sleep(POLL_INTERVAL).await;
             }
-            commands.announce_idle_run(&project, client).await;
+            if can_be_up {
+                commands.announce_idle_run(&project, client).await;
+            }
             drop(pauses);
         });
     }

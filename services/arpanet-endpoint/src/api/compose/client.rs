@@ -6,15 +6,15 @@ use hyper::header::USER_AGENT;
 use crate::model::{Caller, CallerKind};
 use crate::transport::Request;
 
-/// The first version of Compose that can begin its starts without the [list](super::command::precedes_starts) that shows the end of its creations.
-const FIRST_UNANNOUNCING_VERSION: (u32, u32) = (5, 6);
+/// Versions of Compose below this one announce their starts with a [list](super::command::precedes_starts).
+const ANNOUNCING_VERSIONS_END: (u32, u32) = (5, 6);
 
 /// Whether the `User-Agent` of Compose names a version that announces its starts. Some builds report only `dev`, and can be of any version.
 fn announces_starts(agent: &str) -> bool {
     let version = agent.trim_start_matches("compose/").trim_start_matches('v');
     let mut numbers = version.split('.').map(str::parse::<u32>);
     match (numbers.next(), numbers.next()) {
-        (Some(Ok(major)), Some(Ok(minor))) => (major, minor) < FIRST_UNANNOUNCING_VERSION,
+        (Some(Ok(major)), Some(Ok(minor))) => (major, minor) < ANNOUNCING_VERSIONS_END,
         _ => false,
     }
 }
@@ -46,8 +46,8 @@ impl Client {
         }
     }
 
-    /// Whether it is a run of Compose whose starts can be [unannounced](super::command).
-    pub(super) const fn is_unannouncing(self) -> bool {
+    /// Whether it is a run of Compose that might send no list before its starts.
+    pub(super) const fn may_start_unannounced(self) -> bool {
         matches!(
             self,
             Self::Compose {

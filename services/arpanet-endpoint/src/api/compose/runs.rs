@@ -17,7 +17,7 @@ use crate::transport::{ClientConnection, Recent, Request};
 /// The time in which a run sends its next request, unless it only waits for events or logs.
 const ACTIVITY_TIME: Duration = Duration::from_secs(5);
 /// The time in which the creation of a container follows that of a network or a volume.
-const PREPARATION_TIME: Duration = Duration::from_secs(10);
+const RESOURCE_TIME: Duration = Duration::from_secs(10);
 
 /// The runs of this node's clients.
 #[derive(Debug)]
@@ -30,9 +30,9 @@ pub(in crate::api) struct Runs {
     /// See [`is_converging`](Self::is_converging).
     converging: Recent<Client, bool>,
     /// The runs that have requested a container, and have not begun their starts.
-    creating: Recent<Client>,
+    container_requests: Recent<Client>,
     /// The runs that have just requested a network or a volume.
-    preparing_creation: Recent<Client>,
+    resource_requests: Recent<Client>,
     preparations: Arc<Preparations>,
     /// The runs that have reached their project, so that a later inspection of an image is no preparation.
     prepared: Recent<Client>,
@@ -62,8 +62,8 @@ impl Runs {
             followers: Mutex::default(),
             active: Recent::new(ACTIVITY_TIME),
             converging: Recent::new(aside::MAX_AGE),
-            creating: Recent::new(aside::MAX_AGE),
-            preparing_creation: Recent::new(PREPARATION_TIME),
+            container_requests: Recent::new(aside::MAX_AGE),
+            resource_requests: Recent::new(RESOURCE_TIME),
         }
     }
 
@@ -77,9 +77,9 @@ impl Runs {
                 self.undone.remove(&client);
             }
             match request.path.as_str() {
-                "/containers/create" => self.creating.insert(client, ()),
+                "/containers/create" => self.container_requests.insert(client, ()),
                 "/networks/create" | "/volumes/create" => {
-                    self.preparing_creation.insert(client, ());
+                    self.resource_requests.insert(client, ());
                 }
                 _ => {}
             }
@@ -134,15 +134,15 @@ impl Runs {
     pub(super) fn end_convergence(&self, client: Client) {
         self.end_preparation(client);
         self.converging.insert(client, false);
-        self.creating.remove(&client);
+        self.container_requests.remove(&client);
     }
 
-    pub(super) fn has_created_container(&self, client: Client) -> bool {
-        self.creating.get(&client).is_some()
+    pub(super) fn has_requested_container(&self, client: Client) -> bool {
+        self.container_requests.get(&client).is_some()
     }
 
-    pub(super) fn is_preparing_creation(&self, client: Client) -> bool {
-        self.preparing_creation.get(&client).is_some()
+    pub(super) fn has_just_requested_resource(&self, client: Client) -> bool {
+        self.resource_requests.get(&client).is_some()
     }
 
     pub(super) fn is_connected(&self, client: Client) -> bool {

@@ -136,7 +136,7 @@ impl Commands {
 
     /// Lets an `up` that has created nothing take over from an interrupted one, whose undo would otherwise follow its success.
     ///
-    /// A project's first `up` has no undo, and so no stored operation. Its successor must add the first release.
+    /// A project's first `up` has no undo, and so no stored operation. The `up` that completes it must add the first release.
     async fn continue_interrupted(
         &self,
         project: &str,
@@ -148,8 +148,9 @@ impl Commands {
         let is_left_over = |known: &ContainerSummary| {
             known.labels().get(labels::PROJECT) == project && awaits_start(known)
         };
-        let is_first = states.current_release().is_none() && nodes.containers().any(is_left_over);
-        if !(has_operation || is_first) {
+        let has_unfinished_first_up =
+            states.current_release().is_none() && nodes.containers().any(is_left_over);
+        if !(has_operation || has_unfinished_first_up) {
             return Ok(None);
         }
         let all_labels = json!({labels::PROJECT: project});
@@ -256,19 +257,19 @@ impl Command {
             return;
         };
         let (nodes, states) = (self.nodes(), self.inventories.project(&self.project));
-        let is_first = states.current_release().is_none();
+        let has_no_release = states.current_release().is_none();
         let is_left_over = |known: &ContainerSummary| {
             let caller = Caller::of(known.labels());
             let has_operation =
                 (states.operations()).any(|(_, earlier)| Some(&earlier.caller) == caller.as_ref());
             known.is_unstarted()
                 && !self.journal.lock().has(&known.id)
-                && (has_operation || (is_first && awaits_start(known)))
+                && (has_operation || (has_no_release && awaits_start(known)))
         };
         for (part, _) in self.inspect_all(is_left_over).await {
             let mut journal = self.journal.lock();
             journal.created.push(part);
-            journal.is_continuation |= is_first;
+            journal.is_continuation |= has_no_release;
         }
         let (services, has_release) = {
             let mut journal = self.journal.lock();

@@ -77,7 +77,7 @@ impl Commands {
         let pauses = join_all(Vec::from_iter(requests)).await;
         self.runs.note_activity(client);
         let (commands, project) = (Arc::clone(self), project.to_owned());
-        // Other commands than `up` can inspect images after their list.
+        // Read this now: `up` inspects images before its list, and other commands can do so later.
         let can_be_up = self.runs.has_inspected_images(client);
         site.spawn(async move {
             while commands.can_act(&project, client) {

@@ -18,8 +18,9 @@ use crate::model::AnyContainer;
 use crate::transport::LocalLock;
 
 impl Commands {
+    /// Whether a run is in the first half of an `up`, and might send no list at the end of that.
     fn lacks_announcement(&self, client: Client) -> bool {
-        client.is_unannouncing() && self.runs.has_inspected_images(client)
+        client.may_start_unannounced() && self.runs.has_inspected_images(client)
     }
 
     /// Ends the creations of a run, if the start of this container is its first one.
@@ -38,6 +39,7 @@ impl Commands {
         let project = known.labels().get(labels::PROJECT);
         let lock = LocalLock::Announcement(project, client.trace_id());
         let _lock = self.inventories.site.lock_locally(lock).await;
+        // A concurrent start can have been the first.
         if self.lacks_announcement(client) && !known.labels().is_one_off() {
             Box::pin(self.begin_starts(project, client)).await?;
             self.note_coming_starts(project, client, |_, id| {
@@ -55,8 +57,8 @@ impl Commands {
         client: Client,
     ) -> Result<()> {
         let deadline = Instant::now() + QUIET_TIME;
-        while self.lacks_announcement(client) && !self.runs.has_created_container(client) {
-            if Instant::now() >= deadline && !self.runs.is_preparing_creation(client) {
+        while self.lacks_announcement(client) && !self.runs.has_requested_container(client) {
+            if Instant::now() >= deadline && !self.runs.has_just_requested_resource(client) {
                 let lock = LocalLock::Announcement(project, client.trace_id());
                 let _lock = self.inventories.site.lock_locally(lock).await;
                 return Box::pin(self.apply_held(client)).await;

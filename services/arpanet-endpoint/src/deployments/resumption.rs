@@ -81,11 +81,12 @@ async fn take_and_keep_stops(execution: &Execution<'_>, step: &Step<'_>) -> Resu
     let desired = services.inventories.desired(&service);
     let mut stopped = Vec::from_iter(desired.numbers());
     stopped.retain(|number| matches!(desired.run_state(*number), Some(RunState::Stopped(_))));
-    execution.take(step).await?;
-    if stopped.is_empty() {
-        return Ok(());
+    // A step that fails can have started them, too.
+    let taken = execution.take(step).await;
+    if !stopped.is_empty() {
+        run_state::stop_replicas(services, &service, &stopped).await?;
     }
-    run_state::stop_replicas(services, &service, &stopped).await
+    taken.map(drop)
 }
 
 /// Whether a command has stopped or removed the service of a step since the plan.

@@ -2,7 +2,10 @@
 //!
 //! A step follows from the names and states of the containers. So any node can continue after an interruption at any point.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use arpanet_core::NodeAddr;
+use arpanet_core::cluster::NodeStatus;
 
 use crate::docker::{ContainerIdBuf, ContainerKey, ContainerName};
 use crate::error::Result;
@@ -10,6 +13,24 @@ use crate::model::{Generation, Member, Order, Place, Workload};
 
 /// The number of a node's containers that take a step at a time. It is low, because each successor needs memory beside its predecessor.
 pub const MAX_STEPS_PER_NODE: usize = 2;
+
+/// Leaves only one launch to each node that uses over half of its memory. On the others, two successors fit if they need as much as their predecessors.
+pub fn limit_launches_by_memory(
+    first: &Member,
+    companions: &mut Vec<&Member>,
+    statuses: &[NodeStatus],
+) {
+    if first.generation.order.stops_first() {
+        return;
+    }
+    let has_room = |node: NodeAddr| {
+        let status = statuses.iter().find(|status| status.address == node);
+        let resources = status.and_then(|own| own.resources).unwrap_or_default();
+        resources.memory_used_bytes <= resources.memory_bytes / 2
+    };
+    let mut launching = BTreeSet::from([first.node]);
+    companions.retain(|own| launching.insert(own.node) || has_room(own.node));
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {

@@ -1,14 +1,11 @@
 //! Applies one step to a container and to its companions.
 
-use std::collections::BTreeSet;
-
-use arpanet_core::NodeAddr;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use super::Driver;
 use super::failures::is_cancellable;
-use crate::decisions::steps::{Action, Situation};
+use crate::decisions::steps::{Action, Situation, limit_launches_by_memory};
 use crate::error::{Fault, Optional, Result};
 use crate::model::{Member, Order, Place};
 use crate::services::replacement::launch::{LaunchPlan, Verdict};
@@ -41,8 +38,9 @@ impl Driver<'_> {
         }
         let (nodes, mut steps) = (self.site.nodes(), vec![(engine, member)]);
         let mut companions = situation.companions((member, action));
-        if action == Action::Launch && !member.generation.order.stops_first() {
-            self.limit_by_memory(member, &mut companions).await;
+        if action == Action::Launch && !companions.is_empty() {
+            let statuses = self.site.cluster.nodes().await.unwrap_or_default();
+            limit_launches_by_memory(member, &mut companions, &statuses);
         }
         for companion in companions {
             steps.extend(nodes.engine(companion.node).zip(Some(companion)));
@@ -90,21 +88,6 @@ impl Driver<'_> {
             }
         }
         outcome
-    }
-
-    /// Leaves only one launch to each node that uses over half of its memory. On the others, two successors fit if they need as much as their predecessors.
-    async fn limit_by_memory(&self, first: &Member, companions: &mut Vec<&Member>) {
-        if companions.is_empty() {
-            return;
-        }
-        let statuses = self.site.cluster.nodes().await.unwrap_or_default();
-        let has_room = |node: NodeAddr| {
-            let status = statuses.iter().find(|status| status.address == node);
-            let resources = status.and_then(|own| own.resources).unwrap_or_default();
-            resources.memory_used_bytes <= resources.memory_bytes / 2
-        };
-        let mut launching = BTreeSet::from([first.node]);
-        companions.retain(|own| launching.insert(own.node) || has_room(own.node));
     }
 
     /// Takes a step with one container. Returns the verdict of a launch.

@@ -118,6 +118,9 @@ async fn follow_events(api: &DockerApi, request: Request) -> Result<Response> {
     let filters = request.query.filters();
     let client = Client::of(&request);
     let project = command::project_of(&filters).filter(|_| client.is_compose());
+    if let Some(project) = project {
+        api.commands.announce(project, client).await?;
+    }
     let follower = project.map(|project| api.commands.runs.note_follower(project, client));
     let response = events::stream(&api.services.inventories, request).await?;
     Ok(response::holding(response, follower))

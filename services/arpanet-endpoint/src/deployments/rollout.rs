@@ -174,6 +174,8 @@ impl Rollout {
                 revision,
                 replicas,
                 other_variant_until: self.desired().other_variant_until(&self.revision),
+                keeps_first_replicas: matches!(self.scope, Scope::Deploy { .. })
+                    && !self.is_applied(),
             }
             .compare(members),
             Scope::Repair => Differences::for_repair(&self.desired(), revision, members),

@@ -26,6 +26,20 @@ impl<K: Ord, V: Clone> Recent<K, V> {
         entries.insert(key, (Instant::now(), value));
     }
 
+    /// Changes the value of a key, or else the default value, and inserts it again.
+    pub(crate) fn update(&self, key: K, change: impl FnOnce(&mut V))
+    where
+        V: Default,
+    {
+        let mut entries = self.entries.lock();
+        entries.retain(|_, (time, _)| time.elapsed() < self.lifetime);
+        let mut value = entries
+            .remove(&key)
+            .map_or_else(V::default, |(_, value)| value);
+        change(&mut value);
+        entries.insert(key, (Instant::now(), value));
+    }
+
     pub(crate) fn remove(&self, key: &K) {
         self.entries.lock().remove(key);
     }

@@ -323,13 +323,18 @@ impl Compose {
         creations.await
     }
 
-    async fn remove(&self, container: &str) -> Outcome {
+    pub(crate) async fn remove(&self, container: &str) -> Outcome {
         self.docker.act("stop", container).await?;
         let line = format!("DELETE /containers/{container}?force=1");
         self.docker.send(&line).await.map(drop)
     }
 
-    async fn converge(&self, project: &[Spec], version: usize, existing: &[Value]) -> Outcome {
+    pub(crate) async fn converge(
+        &self,
+        project: &[Spec],
+        version: usize,
+        existing: &[Value],
+    ) -> Outcome {
         let (docker, mut first_ids, mut stopped) =
             (&self.docker, BTreeMap::<_, String>::new(), Vec::new());
         for spec in project {

@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
+use arpanet_testkit::engine::IMAGE;
+use serde_json::json;
+use tokio::io::DuplexStream;
 use tokio::time::{sleep, timeout};
 
+use crate::client::{id, label};
 use crate::cluster::{SimulatedCluster, wait};
 use crate::compose::Condition::Healthy;
 use crate::compose::{Compose, Flaw, Spec, with_programs};
@@ -43,6 +47,20 @@ async fn interrupt_at(cluster: &SimulatedCluster, project: &[Spec], line: &str) 
         result = compose.up(project, 2) => panic!("{result:?}"),
         () = is_reached => {}
     }
+}
+
+/// Sends the first requests of an `up`, and returns the connection that it keeps.
+async fn begin_up(compose: &Compose) -> DuplexStream {
+    compose.docker.begin_compose_run();
+    let connection = compose.docker.send_and_keep_open("GET /_ping").await;
+    let inspection = format!("GET /images/{IMAGE}/json");
+    compose.docker.send(&inspection).await.unwrap();
+    compose.docker.project().await;
+    connection
+}
+
+async fn id_of(cluster: &SimulatedCluster, name: &str) -> String {
+    id(&cluster.docker(0).inspect(name).await.unwrap()).to_owned()
 }
 
 #[tokio::test(start_paused = true)]
@@ -117,4 +135,107 @@ async fn no_undo_follows_an_up_that_finds_its_service_deployed() {
     };
     with_programs(cluster, test).await;
     assert_eq!(containers(cluster)[0], "shop-api-1 2 running");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_up_that_removes_replicas_and_orphans_returns_after_both() {
+    let cluster = &with_first_version(&[server("api", 3), server("old", 2)]).await;
+    compose(cluster).up(&[server("api", 1)], 1).await.unwrap();
+    assert_eq!(containers(cluster), ["shop-api-1 1 running"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_orphan_stays_if_the_creation_of_its_successor_waits_for_a_lower_scale() {
+    let cluster = &with_first_version(&[server("api", 2), server("web", 2)]).await;
+    let (compose, mut project) = (compose(cluster), [server("api", 1), server("app", 2)]);
+    project[1].flaw = Some(Flaw::Exits);
+    let deploy = compose.up(&project, 1);
+    with_programs(cluster, deploy).await.unwrap_err();
+    wait(30).await;
+    let mut all = containers(cluster);
+    all.retain(|line| !line.starts_with("shop-api"));
+    assert_eq!(all, ["shop-web-1 1 running", "shop-web-2 1 running"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_orphan_stays_during_a_hook_and_goes_when_the_up_ends_without_a_creation() {
+    let cluster = &with_first_version(&[server("api", 1), server("web", 1)]).await;
+    let (compose, orphan) = (compose(cluster), id_of(cluster, "shop-web-1").await);
+    let connection = begin_up(&compose).await;
+    let (line, body) = ("POST /containers/shop-api-1/exec", json!({"Cmd": ["true"]}));
+    let (hook, removal) = tokio::join!(
+        compose.docker.send_with(line, &body),
+        compose.remove(&orphan)
+    );
+    hook.and(removal).unwrap();
+    wait(30).await;
+    assert_eq!(containers(cluster).len(), 2);
+    drop(connection);
+    wait(5).await;
+    assert_eq!(containers(cluster), ["shop-api-1 1 running"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_before_the_first_start_lacks_the_replicas_that_the_run_has_removed() {
+    let project = [server("api", 1), server("web", 2)];
+    let cluster = &with_first_version(&project).await;
+    let (compose, surplus) = (compose(cluster), id_of(cluster, "shop-web-2").await);
+    let _connection = begin_up(&compose).await;
+    let existing = compose.docker.project().await;
+    compose.converge(&project[..1], 2, &existing).await.unwrap();
+    compose.remove(&surplus).await.unwrap();
+    let mut listed = compose.docker.project().await;
+    listed.retain(|own| label(own, "service") == "web");
+    let first = id_of(cluster, "shop-web-1").await;
+    assert_eq!(Vec::from_iter(listed.iter().map(id)), [first]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attached_up_that_has_started_nothing_stops_its_containers_when_it_is_interrupted() {
+    let cluster = &with_first_version(&[server("web", 1)]).await;
+    let (compose, web) = (compose(cluster), id_of(cluster, "shop-web-1").await);
+    let _connection = begin_up(&compose).await;
+    let events =
+        "GET /events?filters=%7B%22label%22:%5B%22com.docker.compose.project%3Dshop%22%5D%7D";
+    drop(compose.docker.send_and_keep_open(events).await);
+    wait(1).await;
+    compose.docker.act("stop", &web).await.unwrap();
+    assert_eq!(containers(cluster), ["shop-web-1 1 exited"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_up_that_gives_up_a_dependency_leaves_an_interrupted_one_to_its_undo() {
+    let project = [server("api", 1), server("web", 2).after("api", Healthy)];
+    let cluster = &with_first_version(&project).await;
+    let before = containers(cluster);
+    let interruption = interrupt_at(cluster, &project, "shop-web-2 2 running");
+    with_programs(cluster, interruption).await;
+    wait(5).await;
+    let (compose, api) = (compose(cluster), id_of(cluster, "shop-api-1").await);
+    for host in &cluster.hosts {
+        if host.containers().iter().any(|own| own.id == api) {
+            host.engine.state().set_unhealthy(&api, true);
+        }
+    }
+    compose.up(&project, 2).await.unwrap_err();
+    with_programs(cluster, wait(120)).await;
+    assert_eq!(containers(cluster), before);
+    assert_eq!(cluster.release_lines(1).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_undo_follows_an_up_on_another_node_that_only_removes_a_replica() {
+    let project = [server("api", 2), server("web", 2).after("api", Healthy)];
+    let cluster = &with_first_version(&project).await;
+    let test = async {
+        interrupt_at(cluster, &project, "shop-web-2 2 running").await;
+        wait(5).await;
+        let only_api = Compose::version_5_8(cluster, 1);
+        only_api.up(&[server("api", 1)], 2).await.unwrap();
+        wait(120).await;
+    };
+    with_programs(cluster, test).await;
+    let mut all = containers(cluster);
+    all.retain(|line| line.starts_with("shop-api"));
+    assert_eq!(all, ["shop-api-1 2 running"]);
 }

@@ -22,17 +22,9 @@ pub(super) fn is_rate_limit(problem: &Problem) -> bool {
     kind(problem) == "rateLimited"
 }
 
-/// Whether the cause of an error can be that the issuer has lost the account.
+/// Whether the cause of a refused order can be that the issuer has lost the account.
 pub(super) fn can_concern_account(error: &instant_acme::Error) -> bool {
-    const OTHER_CAUSES: [&str; 7] = [
-        "caa",
-        "connection",
-        "dns",
-        "incorrectResponse",
-        "rateLimited",
-        "rejectedIdentifier",
-        "tls",
-    ];
+    const OTHER_CAUSES: [&str; 2] = ["rateLimited", "rejectedIdentifier"];
     match error {
         instant_acme::Error::Api(problem) => !OTHER_CAUSES.contains(&kind(problem)),
         _ => true,
@@ -187,7 +179,12 @@ mod tests {
                 serde_json::from_value(json).unwrap(),
             ))
         };
-        let kinds = ["rateLimited", "dns", "accountDoesNotExist", "unauthorized"];
+        let kinds = [
+            "rateLimited",
+            "rejectedIdentifier",
+            "accountDoesNotExist",
+            "unauthorized",
+        ];
         assert_eq!(kinds.map(concerns_account), [false, false, true, true]);
     }
 

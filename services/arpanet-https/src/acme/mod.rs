@@ -106,9 +106,11 @@ impl Issuer {
             .await
             .map_err(|error| failure::of_client(&error))?;
         let earlier = earlier.filter(|it| it.issuer.as_deref() == Some(directory));
+        let mut has_order = false;
         let steps = async {
             let account = self.account(&client).await?;
             let mut order = begin(&account, host, earlier.and_then(identifier)).await?;
+            has_order = true;
             validate(&mut order).await?;
             let key = order.finalize().await?;
             // A certificate that is already signed needs no poll.
@@ -124,8 +126,8 @@ impl Issuer {
             Ok((chain, key)) => Certificate::parse(&chain, &key, Some(directory))
                 .map_err(|error| failure::of_client(&error)),
             Err(error) => {
-                // Each registration counts against the issuer's limits.
-                if failure::can_concern_account(&error) {
+                // An issuer that has accepted the order still has the account.
+                if !has_order && failure::can_concern_account(&error) {
                     *self.account_url.lock().await = None;
                 }
                 Err(failure::explain(&error, directory, client.retry_after()))

@@ -13,6 +13,8 @@ pub struct Goal<'a> {
     pub replicas: usize,
     /// See [`DesiredState::other_variant_until`].
     pub other_variant_until: Option<u64>,
+    /// Whether the replicas with the highest numbers are the surplus ones, in any state. Compose has added those last.
+    pub keeps_first_replicas: bool,
 }
 
 /// The differences between a service and its [`Goal`].
@@ -36,6 +38,7 @@ impl<'a> Differences<'a> {
             revision,
             replicas,
             other_variant_until: None,
+            keeps_first_replicas: false,
         }
         .compare(members);
         let is_repaired = |member: &&Member| desired.should_run(member.number) && !member.is_lost;
@@ -94,6 +97,9 @@ impl Goal<'_> {
 
     /// Returns the index of the replica to remove. Among equal ones, it is the last one on the node with the most, so the rest stay spread.
     fn least_needed(&self, replicas: &[&Member]) -> Option<usize> {
+        if self.keeps_first_replicas {
+            return (0..replicas.len()).max_by_key(|index| replicas[*index].number);
+        }
         let on_node = |node| replicas.iter().filter(|other| other.node == node).count();
         let rank = |index: &usize| {
             let member = replicas[*index];

@@ -8,6 +8,7 @@ use hyper::Method;
 use parking_lot::Mutex;
 
 use super::Client;
+use crate::docker::ContainerIdBuf;
 use crate::error::Error;
 use crate::model::ServiceId;
 use crate::services::aside;
@@ -16,8 +17,6 @@ use crate::transport::{ClientConnection, Recent, Request};
 
 /// The time in which a run sends its next request, unless it only waits for events or logs.
 const ACTIVITY_TIME: Duration = Duration::from_secs(5);
-/// The time in which the creation of a container follows that of a network or a volume.
-const RESOURCE_TIME: Duration = Duration::from_secs(10);
 
 /// The runs of this node's clients.
 #[derive(Debug)]
@@ -31,8 +30,10 @@ pub(in crate::api) struct Runs {
     converging: Recent<Client, bool>,
     /// The runs that have requested a container, and have not begun their starts.
     container_requests: Recent<Client>,
-    /// The runs that have just requested a network or a volume.
-    resource_requests: Recent<Client>,
+    /// See [`has_prepared_creation`](Self::has_prepared_creation).
+    preceding_requests: Recent<Client>,
+    /// The containers that were not ready at the last inspection by a run that has not begun its starts.
+    pub(super) awaited: Recent<Client, BTreeSet<ContainerIdBuf>>,
     preparations: Arc<Preparations>,
     /// The runs that have reached their project, so that a later inspection of an image is no preparation.
     prepared: Recent<Client>,
@@ -63,7 +64,8 @@ impl Runs {
             active: Recent::new(ACTIVITY_TIME),
             converging: Recent::new(aside::MAX_AGE),
             container_requests: Recent::new(aside::MAX_AGE),
-            resource_requests: Recent::new(RESOURCE_TIME),
+            preceding_requests: Recent::new(aside::MAX_AGE),
+            awaited: Recent::new(aside::MAX_AGE),
         }
     }
 
@@ -76,12 +78,13 @@ impl Runs {
                 // `compose watch` deploys several times in one run.
                 self.undone.remove(&client);
             }
-            match request.path.as_str() {
-                "/containers/create" => self.container_requests.insert(client, ()),
-                "/networks/create" | "/volumes/create" => {
-                    self.resource_requests.insert(client, ());
-                }
-                _ => {}
+            let path = request.path.as_str();
+            if path == "/containers/create" {
+                self.container_requests.insert(client, ());
+            } else if ["/networks/create", "/volumes/create"].contains(&path)
+                || path.ends_with("/exec")
+            {
+                self.preceding_requests.insert(client, ());
             }
             if self.has_inspected_images(client) && self.prepared.get(&client).is_none() {
                 self.preparations.note_request(trace_id, connection);
@@ -135,14 +138,16 @@ impl Runs {
         self.end_preparation(client);
         self.converging.insert(client, false);
         self.container_requests.remove(&client);
+        self.preceding_requests.remove(&client);
     }
 
     pub(super) fn has_requested_container(&self, client: Client) -> bool {
         self.container_requests.get(&client).is_some()
     }
 
-    pub(super) fn has_just_requested_resource(&self, client: Client) -> bool {
-        self.resource_requests.get(&client).is_some()
+    /// Whether a run has requested a network, a volume or a hook, and has not begun its starts. A creation can follow these at any time.
+    pub(super) fn has_prepared_creation(&self, client: Client) -> bool {
+        self.preceding_requests.get(&client).is_some()
     }
 
     pub(super) fn is_connected(&self, client: Client) -> bool {

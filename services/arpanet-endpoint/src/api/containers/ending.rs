@@ -1,7 +1,7 @@
 //! Stops or removes a container of a reachable engine for a client, and stores that in the desired state of its service.
 
 use crate::api::{Client, DockerApi, compose};
-use crate::docker::{Container, labels};
+use crate::docker::Container;
 use crate::error::Result;
 use crate::model::{AnyContainer, RunState};
 use crate::services::replacement::ending::End;
@@ -63,8 +63,7 @@ pub(super) async fn remove(
         && own.hold_removal(container).await?
     {
         drop(step);
-        let project = container.labels().get(labels::PROJECT);
-        api.commands.apply_lone_removals(project, client).await?;
+        api.commands.apply_lone_removal(container, client).await?;
         return Ok(response::done());
     }
     let is_aside = async || match &step {

@@ -164,7 +164,7 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
         && (viewer == Viewer::Compose || client.is_compose())
     {
         if precedes_starts {
-            Box::pin(api.commands.begin_starts(project, client)).await?;
+            Box::pin(api.commands.announce_by_list(project, client)).await?;
         }
         api.commands.prepare_list(project, client, can_act).await;
     }
@@ -272,6 +272,7 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     viewer.apply(&nodes, &mut containers);
     containers.truncate(limit.unwrap_or(usize::MAX));
     if let Some(project) = project.filter(|_| can_act) {
+        api.commands.omit_removed(&project, client, &mut containers);
         api.commands.note_shown(&project, client, &containers);
         if precedes_starts {
             api.commands.note_coming_starts(&project, client, |key, _| {

@@ -160,8 +160,18 @@ impl Commands {
         timeout(2 * QUIET_TIME, claim).await.ok().transpose()
     }
 
-    /// Handles the list with which Compose begins its starts. From here on, another node undoes the `up` if this one dies.
-    pub(in crate::api) async fn begin_starts(&self, project: &str, client: Client) -> Result<()> {
+    /// Handles the list with which Compose begins its starts.
+    pub(in crate::api) async fn announce_by_list(
+        &self,
+        project: &str,
+        client: Client,
+    ) -> Result<()> {
+        let _lock = self.lock_announcement(project, client).await;
+        self.begin_starts(project, client).await
+    }
+
+    /// Ends the creations of a run. From here on, another node undoes the `up` if this one dies.
+    pub(super) async fn begin_starts(&self, project: &str, client: Client) -> Result<()> {
         let is_up = self.runs.has_inspected_images(client);
         let mut command = self
             .of_run(project, client)
@@ -257,19 +267,21 @@ impl Command {
             return;
         };
         let (nodes, states) = (self.nodes(), self.inventories.project(&self.project));
-        let has_no_release = states.current_release().is_none();
+        // A command with containers of its own stores the first release in any case.
+        let continues_first_up =
+            states.current_release().is_none() && self.journal.lock().created.is_empty();
         let is_left_over = |known: &ContainerSummary| {
             let caller = Caller::of(known.labels());
             let has_operation =
                 (states.operations()).any(|(_, earlier)| Some(&earlier.caller) == caller.as_ref());
             known.is_unstarted()
                 && !self.journal.lock().has(&known.id)
-                && (has_operation || (has_no_release && awaits_start(known)))
+                && (has_operation || (continues_first_up && awaits_start(known)))
         };
         for (part, _) in self.inspect_all(is_left_over).await {
             let mut journal = self.journal.lock();
             journal.created.push(part);
-            journal.is_continuation |= has_no_release;
+            journal.is_continuation |= continues_first_up;
         }
         let (services, has_release) = {
             let mut journal = self.journal.lock();

@@ -67,7 +67,15 @@ pub(super) async fn conclude(command: &Command) {
         Box::pin(failure::store(command)).await;
     }
     if is_failed_deploy && ownership.is_some() && !command.journal.lock().is_over {
-        Box::pin(failure::return_to_release(command)).await;
+        // An `up` that has taken over, and has left some containers unstarted, has not stored its release yet.
+        // A recovered command has no calls, so it would take its own operation for that one.
+        let can_be_continued = {
+            let journal = command.journal.lock();
+            journal.is_interrupted && !journal.calls.is_empty()
+        };
+        if !(can_be_continued && command.is_continued()) {
+            Box::pin(failure::return_to_release(command)).await;
+        }
         note_undone_runs(command);
     }
     let callers = Vec::from_iter(

@@ -185,7 +185,14 @@ pub(super) async fn return_to_release(command: &Command) {
             .values()
             .filter(|state| !state.is_applied() && state.keeps_failed_revision());
         all.extend(earlier.map(DesiredState::service));
-        journal.with_earlier_replicas(all)
+        let mut replicas = journal.with_earlier_replicas(all);
+        // Replicas that another client has removed meanwhile stay removed.
+        for (service, count) in &mut replicas {
+            if !journal.further_services.contains(service) {
+                *count = inventories.desired(service).numbers().count().min(*count);
+            }
+        }
+        replicas
     };
     if command.journal.lock().release != project.current_release() {
         replicas.values_mut().for_each(|count| *count = 0);

@@ -12,10 +12,12 @@ use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use super::journal::{Journal, Part};
-use super::{Commands, POLL_INTERVAL, Step, undo};
+use super::{Command, Commands, POLL_INTERVAL, Step, undo};
 use crate::api::compose::Client;
 use crate::decisions::request::ContainerRequest;
-use crate::docker::{Container, ContainerIdBuf, ContainerName, ContainerNameBuf, labels};
+use crate::docker::{
+    Container, ContainerId, ContainerIdBuf, ContainerName, ContainerNameBuf, labels,
+};
 use crate::error::Result;
 use crate::inventory::{Deferred, Found, Inventories};
 use crate::model::{AnyContainer, Member, Place, Removal, RunState, ServiceId};
@@ -124,6 +126,11 @@ pub(super) async fn remove(inventories: &Inventories, part: &Part) -> Result<()>
 }
 
 impl Journal {
+    /// Whether the client has requested the removal of a container, and that is still due.
+    pub(super) fn holds_removal(&self, id: &ContainerId) -> bool {
+        self.failure.is_none() && self.orphans().any(|held| held.requested == id)
+    }
+
     /// Returns the services that the client has removed with all their replicas.
     fn orphaned_services(&self, inventories: &Inventories) -> BTreeSet<ServiceId> {
         let nodes = inventories.site.nodes();
@@ -328,10 +335,10 @@ impl Commands {
         self.apply_held(client).await
     }
 
-    /// Same as [`end_creations`](Self::end_creations), but further stops of the client are held, too.
-    pub(super) async fn apply_held(&self, client: Client) -> Result<()> {
+    /// Applies the held requests that concern no orphan, and returns their command.
+    pub(super) async fn release_surplus(&self, client: Client) -> Result<Option<Arc<Command>>> {
         let Some(step) = self.step_with_held(client).await? else {
-            return Ok(());
+            return Ok(None);
         };
         let command = Arc::clone(step.command());
         let (journal, inventories) = (&command.journal, &command.inventories);
@@ -350,6 +357,15 @@ impl Commands {
         if let Err(error) = released {
             return Err(command.fail(&error).await);
         }
+        Ok(Some(command))
+    }
+
+    /// Same as [`end_creations`](Self::end_creations), but further stops of the client are held, too.
+    pub(super) async fn apply_held(&self, client: Client) -> Result<()> {
+        let Some(command) = self.release_surplus(client).await? else {
+            return Ok(());
+        };
+        let journal = &command.journal;
         journal.lock().held.retain(|held| held.is_removed);
         command.adopt_new_services().await;
         let only_removes = {

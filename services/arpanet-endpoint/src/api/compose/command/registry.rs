@@ -279,6 +279,7 @@ impl Commands {
 
     /// Notes an inspection, as Compose gets it.
     pub(in crate::api) fn note_inspection(&self, shown: &Container, client: Client) {
+        self.note_early_inspection(shown, client);
         let can_wait = |journal: &Journal| {
             journal.has_run(client) && journal.has_client() && journal.failure.is_none()
         };

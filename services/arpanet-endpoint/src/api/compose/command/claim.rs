@@ -267,7 +267,7 @@ impl Command {
             return;
         };
         let (nodes, states) = (self.nodes(), self.inventories.project(&self.project));
-        // A command with containers of its own stores the first release in any case.
+        // Only a run that has created nothing needs the containers of an earlier one to store the first release.
         let continues_first_up =
             states.current_release().is_none() && self.journal.lock().created.is_empty();
         let is_left_over = |known: &ContainerSummary| {

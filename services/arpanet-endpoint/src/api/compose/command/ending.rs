@@ -67,8 +67,8 @@ pub(super) async fn conclude(command: &Command) {
         Box::pin(failure::store(command)).await;
     }
     if is_failed_deploy && ownership.is_some() && !command.journal.lock().is_over {
-        // An `up` that has taken over, and has left some containers unstarted, has not stored its release yet.
-        // A recovered command has no calls, so it would take its own operation for that one.
+        // If a later `up` has taken over, the project must not return, even though that `up` has stored no release yet.
+        // A recovered command is exempt: it has no calls, so `is_continued` would mistake its own operation for a later one.
         let can_be_continued = {
             let journal = command.journal.lock();
             journal.is_interrupted && !journal.calls.is_empty()

@@ -24,7 +24,7 @@ impl Commands {
         client.may_start_unannounced() && self.runs.has_inspected_images(client)
     }
 
-    /// Lets the concurrent requests of a run wait while one of them ends its creations. Earlier versions have only one such request.
+    /// Lets the concurrent requests of a run wait while one of them ends its creations. Compose before 5.6 needs no lock, because only its list does that.
     pub(super) async fn lock_announcement(
         &self,
         project: &str,

@@ -146,6 +146,7 @@ pub(crate) async fn reconnect(site: &Site, engine: &Engine, container: &Containe
     let mut endpoints = container.endpoints();
     endpoints.retain(|name, _| site.is_cluster_network(name));
     for (name, endpoint) in &endpoints {
+        engine.networks.remove(name);
         wait_on(site, engine, name).await?;
         // The engine can refuse a network that the container still has.
         let _ = engine.connect(container.id(), name, endpoint).await;

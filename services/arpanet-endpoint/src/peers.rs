@@ -143,7 +143,7 @@ pub(crate) async fn route(api: &DockerApi, mut request: Request) -> Result<Respo
         TakeTurn(turn) => addresses::grant(services, turn).await,
         Remove(remove) => {
             revisions::before_removal(services, &remove.container).await;
-            if !aside::discard(services, &remove.container).await? {
+            if !aside::discard(services, &remove).await? {
                 let (reference, removal) = (remove.container.clone(), removals::remove(own_inventories, remove));
                 site.complete(async move { keeping::during_removal(&own_services, &reference, None, removal).await }).await?;
             }

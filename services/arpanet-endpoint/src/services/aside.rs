@@ -20,11 +20,12 @@ use crate::docker::{
     Container, ContainerIdBuf, ContainerKey, ContainerKeyBuf, ContainerName, ContainerNameBuf,
     Settings,
 };
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::inventory::Owner;
 use crate::keepers;
 use crate::model::{AnyContainer, ServiceId, means, temporary_name};
 use crate::model::{Generation, Place, split_temporary_of};
+use crate::transport::requests::Remove;
 use crate::transport::{RemovalOptions, Selection, outlast_prunes, peer_requests};
 
 /// The time after which a container is removed, unless its entry node has done that. A migration can delay a command for long.
@@ -214,18 +215,28 @@ pub(crate) async fn reinstate(
             }
         }
         services.inventories.publish_stop(&id).await?;
-        engine.keep(&id).await
+        // A container that exists can start without its protection.
+        match engine.keep(&id).await {
+            Err(error) if engine.lacks(&id).await => Err(error),
+            _ => Ok(()),
+        }
     };
     let reinstated = Box::pin(outlast_prunes(attempt)).await;
     unregister(&services, &earlier).await;
     reinstated
 }
 
-/// Removes the container with this id if it is set aside, and returns whether it is.
-pub(crate) async fn discard(services: &Services, id: &str) -> Result<bool> {
-    let Some(container) = services.aside.get(id) else {
+/// Removes a container if it is set aside, and returns whether it is.
+///
+/// # Errors
+/// A conflict for a prune. That can find the container while it goes aside or returns, because it then has its replica's name.
+pub(crate) async fn discard(services: &Services, request: &Remove) -> Result<bool> {
+    let Some(container) = services.aside.get(&request.container) else {
         return Ok(false);
     };
+    if request.options.is_prune {
+        return Err(Error::conflict("the container is part of a deploy"));
+    }
     remove(services, &container).await.map(|()| true)
 }
 
@@ -256,7 +267,10 @@ pub(crate) async fn rejoin(
         owner: Some(owner),
         ..Changes::default()
     };
-    replace(&services, &earlier, earlier.name(), &changes).await
+    let new = replace(&services, &earlier, earlier.name(), &changes).await?;
+    // Without the protection, it can still start.
+    let _ = spares::keep(&services.inventories, &new).await;
+    Ok(new)
 }
 
 /// Handles [`Postpone`]. An engine cannot give an existing container another label.

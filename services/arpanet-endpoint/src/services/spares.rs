@@ -75,14 +75,16 @@ pub(super) async fn keep_inspected(inventories: &Inventories, container: Contain
         let _ = keepers::keep(inventories, &owner, Some(image), []).await;
     }
     inventories.spares_changed.notify_one();
+    let missing = || Error::not_found(format!("No such container: {id}"));
     // If a prune has removed the container meanwhile, and then an unused volume, the keeper has got an empty one.
     if !(are_in_use && kept.is_ok()) && engine.lacks(id).await {
-        return kept.and(Err(Error::not_found(format!("No such container: {id}"))));
+        return kept.and(Err(missing()));
     }
     store::write(site, Stored::Spare, key.as_str(), &container).await?;
     drop(lock);
-    if !inventories.lists(id) {
-        find(inventories, key).await?;
+    // A container that a command has removed meanwhile is not restored, so the caller must not rely on it.
+    if !inventories.lists(id) && find(inventories, key).await?.is_none() {
+        return kept.and(Err(missing()));
     }
     kept
 }

@@ -13,7 +13,9 @@ use crate::inventory::Inventories;
 use crate::model::AnyContainer;
 use crate::networks;
 use crate::transport::requests::Refresh;
-use crate::transport::{CALL_TIMEOUT, Change, Engine, Hold, Parameters, Site, Verb};
+use crate::transport::{
+    CALL_TIMEOUT, Change, Engine, Hold, Parameters, Site, Verb, retry_if_missing,
+};
 
 /// An inspected container, with the engine that has it.
 #[derive(Clone, Copy, derive_more::Constructor)]
@@ -38,21 +40,24 @@ impl Inspected<'_> {
         self.check_data().await?;
         runtimes::check(engine, container).await?;
         Box::pin(workloads::before_start(self.inventories, engine, container)).await?;
-        let attempt = || self.start_once(preferred, parameters);
-        match attempt().await {
-            Err(error) if error.is_unavailable() => Err(error),
-            Err(_) if engine.lacks(container.id()).await => Err(Error::unavailable(format!(
-                "{} was removed before its start",
-                container.name()
-            ))),
-            Err(error)
-                if error.is_not_found()
-                    && networks::reconnect(site, engine, container).await == Ok(true) =>
-            {
-                attempt().await
+        // The outer error is that of a missing network. A further prune can remove its new copy, too.
+        let attempt = || async {
+            match self.start_once(preferred, parameters).await {
+                Err(error) if error.is_unavailable() => Ok(Err(error)),
+                Err(_) if engine.lacks(container.id()).await => {
+                    let message = format!("{} was removed before its start", container.name());
+                    Ok(Err(Error::unavailable(message)))
+                }
+                Err(error)
+                    if error.is_not_found()
+                        && networks::reconnect(site, engine, container).await == Ok(true) =>
+                {
+                    Err(error)
+                }
+                result => Ok(result),
             }
-            result => result,
-        }
+        };
+        Box::pin(retry_if_missing(attempt)).await?
     }
 
     /// Same as [`start`](Self::start), for a step that is repeated while the engine is unreachable. The inner error is that of any other failure.

@@ -1,15 +1,20 @@
 //! Rollbacks and the undo of a failed `up` succeed while prunes run in a loop, and leave nothing that blocks the next command.
 
+use std::pin::pin;
+use std::time::Duration;
+
 use arpanet_testkit::engine::MISSING_PROGRAM;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
+use tokio::time::timeout;
 
 use crate::client::Service;
 use crate::cluster::{SimulatedCluster, wait};
+use crate::compose::{Compose, Flaw, Spec, with_programs};
 use crate::deployments::{database, web};
 use crate::deploys::containers;
-use crate::projects::all;
+use crate::projects::{all, assert_comes_up};
 use crate::prunes::with_prunes;
 use crate::rollbacks::PREVIOUS;
 
@@ -111,4 +116,64 @@ async fn the_stopped_containers_of_a_failed_up_return_after_many_prunes() {
         assert_eq!(volumes(), before, "seed {seed}");
         assert_eq!(cluster.hosts[0].keepers(), 0, "seed {seed}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_prune_through_the_endpoint_spares_the_stopped_container_at_each_step_of_a_failed_up() {
+    let service = Service::stateless("worker", 1).restarting().on(0);
+    let service = service.label("arpanet.update", "stop-first");
+    let mut broken = [service.clone().label("version", "2")];
+    broken[0].body["Entrypoint"] = json!([MISSING_PROGRAM]);
+    for changes in 0.. {
+        let cluster = SimulatedCluster::start().await;
+        let first = [service.clone().label("version", "1")];
+        cluster.compose_up(1, &first).await;
+        wait(10).await;
+        let ids = || Vec::from_iter(all(&cluster).into_iter().map(|own| own.id));
+        let (before, docker, other) = (ids(), cluster.docker(1), cluster.docker(2));
+        docker.begin_compose_run();
+        let paused = cluster.hosts[0].engine.state().pause_after(changes);
+        let mut up = pin!(docker.up(&broken));
+        let pause = tokio::select! {
+            pause = paused => pause,
+            _ = &mut up => break,
+        };
+        // The prune can wait for the step that is paused.
+        let prune = other.send("POST /containers/prune");
+        let _ = timeout(Duration::from_secs(1), prune).await;
+        drop(pause);
+        up.await.unwrap_err();
+        wait(10).await;
+        assert_eq!(
+            containers(&cluster),
+            ["shop-worker-1 1 running"],
+            "{changes}"
+        );
+        assert_eq!(ids(), before, "{changes}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sidecar_returns_with_its_owner_after_a_prune_of_both() {
+    let cluster = &SimulatedCluster::with_images().await;
+    let mut project = [Spec::server("api"), Spec::sidecar("proxy", "api")];
+    project[0].labels.push(("arpanet.update", "stop-first"));
+    let mut compose = Compose::new(cluster, 0, false);
+    with_programs(cluster, assert_comes_up(cluster, &compose, &project, 1)).await;
+    let before = containers(cluster);
+    project[0].flaw = Some(Flaw::CannotStart);
+    compose.start_delay = Duration::from_secs(5);
+    let prunes = async {
+        wait(3).await;
+        let mut aside = all(cluster);
+        aside.retain(|own| own.name.ends_with(".set-aside"));
+        assert_eq!(aside.len(), 2);
+        for host in 0..3 {
+            cluster.prune(host).await;
+        }
+    };
+    let (result, ()) = tokio::join!(with_programs(cluster, compose.up(&project, 2)), prunes);
+    result.unwrap_err();
+    with_programs(cluster, wait(10)).await;
+    assert_eq!(containers(cluster), before);
 }

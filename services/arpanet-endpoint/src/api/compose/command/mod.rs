@@ -362,6 +362,10 @@ impl Step {
         };
         self.release(|held| (stops_first && is_predecessor(held)) || is_dependent(held))
             .await?;
+        // Compose stops a dependent, such as a sidecar, before it creates the successor. The plan has then found no predecessor that runs.
+        if !new.plan.is_kept && command.journal.lock().stopped.contains_key(replica) {
+            let _ = new.engine.keep(&part.id).await;
+        }
         let is_deploy = Generation::of(part.labels())
             .is_some_and(|own| [Order::Deploy, Order::DeployOnSharedData].contains(&own.order));
         let serving = predecessor.filter(|_| is_deploy);

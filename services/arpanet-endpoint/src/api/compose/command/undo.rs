@@ -224,12 +224,12 @@ async fn restore(command: &Command, stopped: &Stopped, successor: Option<&Part>)
             remove(engine, new).await?;
         }
     }
-    if let Some(id) = rejoin(command, old).await? {
-        return start(command, engine, &id, &former).await;
-    }
+    let last_id = rejoin(command, old)
+        .await?
+        .unwrap_or_else(|| old.id.clone());
     let start_restored = || async {
         let restored = engine.restore(old.key()).await;
-        let id = restored.as_ref().unwrap_or(&old.id);
+        let id = restored.as_ref().unwrap_or(&last_id);
         match start(command, engine, id, &former).await {
             Err(error) if restored.is_some() && engine.lacks(id).await => {
                 Err(error.with_fault(Fault::PRUNED))
@@ -361,10 +361,9 @@ async fn rejoin(command: &Command, sidecar: &Part) -> Result<Option<ContainerIdB
         return Ok(None);
     }
     let current = engine.inspect(&owner.replica).await?;
-    engine
-        .ask(Rejoin::with(&sidecar.id, current.id()))
-        .await
-        .map(Some)
+    let restored = engine.restore(sidecar.key()).await;
+    let id = restored.as_ref().unwrap_or(&sidecar.id);
+    engine.ask(Rejoin::with(id, current.id())).await.map(Some)
 }
 
 pub(super) async fn start(

@@ -15,6 +15,8 @@ use crate::cluster::SimulatedCluster;
 /// The time after which a server is ready, and a job ends.
 const WORK_TIME: Duration = Duration::from_secs(2);
 const UNHEALTHY_TIME: Duration = Duration::from_secs(20);
+pub(crate) const EVENTS: &str =
+    "GET /events?filters=%7B%22label%22:%5B%22com.docker.compose.project%3Dshop%22%5D%7D";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Condition {
@@ -199,6 +201,8 @@ pub(crate) struct Compose {
     announces_starts: bool,
     /// The option `--wait`.
     pub(crate) waits: bool,
+    /// Whether it follows the events of the project, as without `--detach`.
+    pub(crate) is_attached: bool,
     /// The option `--remove-orphans`.
     pub(crate) removes_orphans: bool,
     /// The time that each request for a start needs to arrive.
@@ -215,6 +219,7 @@ impl Compose {
             is_version_5,
             announces_starts: true,
             waits: false,
+            is_attached: false,
             removes_orphans: false,
             start_delay: Duration::ZERO,
             start_lock: Mutex::new(()),
@@ -289,7 +294,15 @@ impl Compose {
             started[spec.name].send_replace(true);
             Outcome::Ok(())
         });
+        let _events = match self.is_attached {
+            true => Some(self.docker.send_and_keep_open(EVENTS).await),
+            false => None,
+        };
         try_join_all(starts).await?;
+        if self.waits && !self.announces_starts {
+            let all = [filter[0], filter[1], "com.docker.compose.config-hash"];
+            self.docker.try_list(json!({"label": all})).await?;
+        }
         let servers = project.iter().filter(|spec| self.waits && !spec.is_job);
         try_join_all(servers.map(|spec| self.wait_for(listed, spec.name, Condition::Healthy)))
             .await
@@ -351,7 +364,13 @@ impl Compose {
                 let name = spec.container_name.map_or(name, str::to_owned);
                 let current = match old {
                     None => docker.create(&name, &service.container(number)).await?,
-                    Some(old) if label(old, "config-hash") == service.hash() => id(old).to_owned(),
+                    Some(old) if label(old, "config-hash") == service.hash() => {
+                        let usual = ["running", "created", "restarting", "exited"];
+                        if !usual.iter().any(|state| old["State"] == *state) {
+                            docker.act("start", id(old)).await?;
+                        }
+                        id(old).to_owned()
+                    }
                     Some(old) => {
                         let restarts = |other: &&Spec| {
                             other

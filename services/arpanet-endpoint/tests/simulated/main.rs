@@ -83,6 +83,7 @@ mod successors;
 mod tags;
 mod tenants;
 mod unannounced;
+mod undone_scales;
 mod uploads;
 mod url_options;
 mod url_readiness;

@@ -7,7 +7,7 @@ use arpanet_core::deployment::{ApplyStage, FailedDeploy, ServiceChange};
 use arpanet_testkit::engine::{Ailment, Container};
 use tokio::time::sleep;
 
-use crate::client::{Docker, assert_refused};
+use crate::client::assert_refused;
 use crate::cluster::{SimulatedCluster, wait};
 use crate::compose::Condition::{Completed, Healthy};
 use crate::compose::{Compose, Flaw, Spec, text, with_programs};
@@ -31,7 +31,7 @@ fn shop() -> Vec<Spec> {
     ]
 }
 
-fn with_flaw(mut project: Vec<Spec>, name: &str, flaw: Flaw) -> Vec<Spec> {
+pub(crate) fn with_flaw(mut project: Vec<Spec>, name: &str, flaw: Flaw) -> Vec<Spec> {
     project
         .iter_mut()
         .find(|spec| spec.name == name)
@@ -345,6 +345,26 @@ async fn another_node_undoes_an_up_whose_entry_node_dies() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_up_that_has_completed_an_interrupted_one_stays_if_its_entry_node_dies() {
+    let mut cluster = SimulatedCluster::with_images().await;
+    let project = shop_without_first_host();
+    let [first, second] = [1, 0].map(|host| Compose::new(&cluster, host, false));
+    let deploys = async {
+        assert_comes_up(&cluster, &first, &project, 1).await;
+        tokio::select! {
+            _ = first.up(&project, 2) => panic!("the deploy has ended too early"),
+            () = until_running(&cluster, "shop-api-1", 2) => {}
+        }
+        second.up(&project, 2).await.unwrap();
+    };
+    with_programs(&cluster, deploys).await;
+    cluster.power_off(0).await;
+    with_programs(&cluster, wait(120)).await;
+    assert_eq!(containers(&cluster), running(2));
+    assert_eq!(cluster.release_lines(1).await.len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn another_node_finishes_a_rollback_whose_node_dies() {
     let mut cluster = SimulatedCluster::with_images().await;
     let project = shop_without_first_host();
@@ -499,54 +519,6 @@ async fn an_up_for_one_service_on_another_node_stays_after_an_interrupted_one() 
         assert_runs(cluster, &project[1], Some(3), "");
     };
     with_programs(cluster, test).await;
-}
-
-/// Deploys `web` with another number of replicas, and returns its containers after the undo. `meanwhile` precedes the failure.
-async fn undo_of_scale(from: usize, to: usize, meanwhile: impl AsyncFnOnce(Docker)) -> Vec<String> {
-    let cluster = &SimulatedCluster::with_images().await;
-    let project = |replicas| {
-        let web = Spec {
-            replicas,
-            ..Spec::server("web")
-        };
-        vec![web, Spec::server("gate").after("web", Healthy)]
-    };
-    let test = async {
-        let mut compose = Compose::new(cluster, 0, false);
-        assert_comes_up(cluster, &compose, &project(from), 1).await;
-        compose.waits = true;
-        let broken = with_flaw(project(to), "gate", Flaw::NeverReady);
-        let interference = async {
-            let has_started = |own: &Container| {
-                own.name.starts_with("shop-gate") && text(own, "version") == "2" && own.is_running()
-            };
-            while !all(cluster).iter().any(has_started) {
-                sleep(Duration::from_millis(50)).await;
-            }
-            meanwhile(cluster.docker(1)).await;
-        };
-        let (result, ()) = tokio::join!(compose.up(&broken, 2), interference);
-        result.unwrap_err();
-        wait(90).await;
-    };
-    with_programs(cluster, test).await;
-    let mut lines = containers(cluster);
-    lines.retain(|line| line.starts_with("shop-web"));
-    lines
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_undo_removes_the_replicas_that_the_up_has_added() {
-    let stop = async |docker: Docker| docker.act("stop", "shop-web-1").await.unwrap();
-    let earlier = ["shop-web-1 1 exited", "shop-web-2 1 running"];
-    assert_eq!(undo_of_scale(2, 4, stop).await, earlier);
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_undo_creates_no_replica_that_another_client_has_removed() {
-    let remove = async |docker: Docker| docker.remove("shop-web-2", "force=1").await.unwrap();
-    let others = ["shop-web-1 1 running", "shop-web-3 1 running"];
-    assert_eq!(undo_of_scale(3, 3, remove).await, others);
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use crate::client::{id, label};
 use crate::cluster::{SimulatedCluster, wait};
 use crate::compose::Condition::Healthy;
-use crate::compose::{Compose, Flaw, Spec, with_programs};
+use crate::compose::{Compose, EVENTS, Flaw, Spec, with_programs};
 use crate::deploys::containers;
 use crate::projects::assert_comes_up;
 
@@ -18,6 +18,13 @@ fn server(name: &'static str, replicas: usize) -> Spec {
     Spec {
         replicas,
         ..Spec::server(name)
+    }
+}
+
+fn constant(name: &'static str, replicas: usize) -> Spec {
+    Spec {
+        is_constant: true,
+        ..server(name, replicas)
     }
 }
 
@@ -122,19 +129,55 @@ async fn an_interrupted_up_is_undone() {
 
 #[tokio::test(start_paused = true)]
 async fn no_undo_follows_an_up_that_finds_its_service_deployed() {
-    let project = [server("api", 1), server("web", 2).after("api", Healthy)];
-    let cluster = &with_first_version(&project).await;
-    let test = async {
-        interrupt_at(cluster, &project, "shop-web-2 2 running").await;
-        wait(5).await;
-        let only_api = Compose::version_5_8(cluster, 0);
-        let deploy = only_api.up(&project[..1], 2);
-        let result = timeout(Duration::from_secs(10), deploy).await;
-        assert_eq!(result, Ok(Ok(())));
-        wait(120).await;
-    };
-    with_programs(cluster, test).await;
-    assert_eq!(containers(cluster)[0], "shop-api-1 2 running");
+    for host in [0, 1] {
+        let project = [server("api", 1), server("web", 2).after("api", Healthy)];
+        let cluster = &with_first_version(&project).await;
+        let test = async {
+            interrupt_at(cluster, &project, "shop-web-2 2 running").await;
+            wait(5).await;
+            let only_api = Compose::version_5_8(cluster, host);
+            let deploy = only_api.up(&project[..1], 2);
+            let result = timeout(Duration::from_secs(10), deploy).await;
+            assert_eq!(result, Ok(Ok(())));
+            wait(120).await;
+        };
+        with_programs(cluster, test).await;
+        assert_eq!(containers(cluster)[0], "shop-api-1 2 running", "{host}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dry_run_leaves_an_interrupted_up_to_its_undo() {
+    for host in [0, 1] {
+        let project = [server("api", 1), server("web", 2).after("api", Healthy)];
+        let cluster = &with_first_version(&project).await;
+        let before = containers(cluster);
+        let test = async {
+            interrupt_at(cluster, &project, "shop-web-2 2 running").await;
+            wait(5).await;
+            drop(begin_up(&Compose::version_5_8(cluster, host)).await);
+            wait(120).await;
+        };
+        with_programs(cluster, test).await;
+        assert_eq!(containers(cluster), before, "{host}");
+        assert_eq!(cluster.release_lines(1).await.len(), 1, "{host}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_up_right_after_a_complete_one_finds_nothing_to_start() {
+    for host in [0, 1] {
+        let project = [server("web", 2)];
+        let cluster = &with_first_version(&project).await;
+        let first = compose(cluster);
+        with_programs(cluster, first.up(&project, 2)).await.unwrap();
+        let docker = Compose::version_5_8(cluster, host).docker;
+        let inspection = format!("GET /images/{IMAGE}/json");
+        docker.send(&inspection).await.unwrap();
+        let listed = docker.project().await;
+        let states = Vec::from_iter(listed.iter().map(|own| &own["State"]));
+        assert_eq!(states, ["running"; 2], "{host}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -195,9 +238,7 @@ async fn an_attached_up_that_has_started_nothing_stops_its_containers_when_it_is
     let cluster = &with_first_version(&[server("web", 1)]).await;
     let (compose, web) = (compose(cluster), id_of(cluster, "shop-web-1").await);
     let _connection = begin_up(&compose).await;
-    let events =
-        "GET /events?filters=%7B%22label%22:%5B%22com.docker.compose.project%3Dshop%22%5D%7D";
-    drop(compose.docker.send_and_keep_open(events).await);
+    drop(compose.docker.send_and_keep_open(EVENTS).await);
     wait(1).await;
     compose.docker.act("stop", &web).await.unwrap();
     assert_eq!(containers(cluster), ["shop-web-1 1 exited"]);
@@ -238,4 +279,52 @@ async fn no_undo_follows_an_up_on_another_node_that_only_removes_a_replica() {
     let mut all = containers(cluster);
     all.retain(|line| line.starts_with("shop-api"));
     assert_eq!(all, ["shop-api-1 2 running"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_undo_follows_an_up_for_a_service_whose_scale_the_interrupted_one_has_lowered() {
+    let cluster = &with_first_version(&[constant("api", 3), server("web", 2)]).await;
+    let project = [constant("api", 1), server("web", 2)];
+    let test = async {
+        interrupt_at(cluster, &project, "shop-web-2 2 running").await;
+        wait(5).await;
+        let only_api = Compose::version_5_8(cluster, 1);
+        only_api.up(&project[..1], 2).await.unwrap();
+        wait(120).await;
+    };
+    with_programs(cluster, test).await;
+    let mut all = containers(cluster);
+    all.retain(|line| line.starts_with("shop-api"));
+    assert_eq!(all, ["shop-api-1 0 running"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_up_is_a_release_only_if_its_wait_succeeds() {
+    for is_attached in [false, true] {
+        let cluster = &with_first_version(&[constant("api", 1)]).await;
+        let mut project = [constant("api", 1), server("web", 1)];
+        let mut compose = compose(cluster);
+        (compose.waits, compose.is_attached) = (true, is_attached);
+        let test = async {
+            project[1].flaw = Some(Flaw::NeverReady);
+            compose.up(&project, 2).await.unwrap_err();
+            wait(30).await;
+            assert_eq!(
+                containers(cluster),
+                ["shop-api-1 0 running"],
+                "{is_attached}"
+            );
+            assert_eq!(cluster.release_lines(1).await.len(), 1, "{is_attached}");
+
+            project[1].flaw = None;
+            compose.up(&project, 3).await.unwrap();
+            wait(30).await;
+            assert_eq!(
+                cluster.release_lines(1).await[0],
+                "2 Added web",
+                "{is_attached}"
+            );
+        };
+        with_programs(cluster, test).await;
+    }
 }

@@ -34,6 +34,10 @@ pub(in crate::api) struct Runs {
     preceding_requests: Recent<Client>,
     /// The containers that were not ready at the last inspection by a run that has not begun its starts.
     pub(super) awaited: Recent<Client, BTreeSet<ContainerIdBuf>>,
+    /// The probes whose start a run has yet to request.
+    pub(super) probes: Recent<(Client, ContainerIdBuf)>,
+    /// For each run that has got probes, whether it has requested the start of one.
+    pub(super) has_answered_probe: Recent<Client, bool>,
     preparations: Arc<Preparations>,
     /// The runs that have reached their project, so that a later inspection of an image is no preparation.
     prepared: Recent<Client>,
@@ -66,6 +70,8 @@ impl Runs {
             container_requests: Recent::new(aside::MAX_AGE),
             preceding_requests: Recent::new(aside::MAX_AGE),
             awaited: Recent::new(aside::MAX_AGE),
+            probes: Recent::new(aside::MAX_AGE),
+            has_answered_probe: Recent::new(aside::MAX_AGE),
         }
     }
 
@@ -85,6 +91,9 @@ impl Runs {
                 || path.ends_with("/exec")
             {
                 self.preceding_requests.insert(client, ());
+            } else if let Some(id) = path.strip_circumfix("/containers/", "/stop") {
+                // Compose stops a container to replace its network. The start that follows is a real one.
+                self.probes.remove(&(client, ContainerIdBuf(id.to_owned())));
             }
             if self.has_inspected_images(client) && self.prepared.get(&client).is_none() {
                 self.preparations.note_request(trace_id, connection);

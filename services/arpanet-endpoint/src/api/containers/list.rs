@@ -160,13 +160,17 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     let project = command::project_of(&filters).map(str::to_owned);
     let can_act = viewer == Viewer::Compose && client.is_compose();
     let precedes_starts = can_act && command::precedes_starts(&filters);
+    let mut has_turn = false;
     if let Some(project) = &project
         && (viewer == Viewer::Compose || client.is_compose())
     {
         if precedes_starts {
             Box::pin(api.commands.announce_by_list(project, client)).await?;
         }
-        api.commands.prepare_list(project, client, can_act).await;
+        has_turn = api
+            .commands
+            .prepare_list(project, client, &filters, can_act)
+            .await;
     }
     let cluster_filters = ClusterFilters::take(inventories, &mut filters).await?;
     // An engine would count hidden keepers towards the limit, so the endpoint applies the limit itself.
@@ -274,6 +278,9 @@ pub(super) async fn list(api: &DockerApi, mut request: Request) -> Result<Respon
     if let Some(project) = project.filter(|_| can_act) {
         api.commands.omit_removed(&project, client, &mut containers);
         api.commands.note_shown(&project, client, &containers);
+        if has_turn {
+            api.commands.add_probes(&project, client, &mut containers);
+        }
         if precedes_starts {
             api.commands.note_coming_starts(&project, client, |key, _| {
                 let listed = containers.iter().find(|listed| listed.key() == key)?;

@@ -80,6 +80,9 @@ pub(super) async fn route(api: &Arc<DockerApi>, mut request: Request) -> Result<
 async fn start_with_batch(api: &DockerApi, reference: &str, request: Request) -> Result<Response> {
     let (client, id) = (Client::of(&request), ContainerId::new(reference));
     let (site, inventories) = (&api.services.site, &api.services.inventories);
+    if api.commands.answer_probe(id, client) {
+        return Ok(response::done());
+    }
     api.commands.check_no_lost_batch(id, client)?;
     api.commands.announce_first_start(id, client).await?;
     let Some(mut batch) = api.commands.join_batch(id, client) else {

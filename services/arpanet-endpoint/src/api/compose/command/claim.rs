@@ -53,12 +53,15 @@ impl Commands {
     }
 
     /// Lets the list of an `up` show the result of the deploy that is under way, unless that takes long.
-    pub(super) async fn wait_before_list(&self, project: &str, client: Client) {
-        if self.runs.is_converging(project, client) {
-            self.finish_deployed(project, client).await;
-            let turn = wait_for_turn(&self.inventories, project, Claimant::Compose);
-            let _ = timeout(LIST_PATIENCE, Box::pin(turn)).await;
+    ///
+    /// Returns whether the client is an `up`, and no deploy is under way.
+    pub(super) async fn wait_before_list(&self, project: &str, client: Client) -> bool {
+        if !self.runs.is_converging(project, client) {
+            return false;
         }
+        self.finish_deployed(project, client).await;
+        let turn = wait_for_turn(&self.inventories, project, Claimant::Compose);
+        matches!(timeout(LIST_PATIENCE, Box::pin(turn)).await, Ok(Ok(_)))
     }
 
     /// Notes what a run of Compose is about to list.
@@ -134,23 +137,27 @@ impl Commands {
         Ok(command)
     }
 
-    /// Lets an `up` that has created nothing take over from an interrupted one, whose undo would otherwise follow its success.
+    /// Whether an `up` of a project has no result yet.
     ///
     /// A project's first `up` has no undo, and so no stored operation. The `up` that completes it must add the first release.
-    async fn continue_interrupted(
-        &self,
-        project: &str,
-        client: Client,
-    ) -> Result<Option<Arc<Command>>> {
+    pub(super) fn has_unfinished_up(&self, project: &str) -> bool {
         let states = self.inventories.project(project);
         let has_operation = (states.operations()).any(|(_, own)| own.kind == OperationKind::Up);
         let nodes = self.inventories.site.nodes();
         let is_left_over = |known: &ContainerSummary| {
             known.labels().get(labels::PROJECT) == project && awaits_start(known)
         };
-        let has_unfinished_first_up =
-            states.current_release().is_none() && nodes.containers().any(is_left_over);
-        if !(has_operation || has_unfinished_first_up) {
+        has_operation
+            || (states.current_release().is_none() && nodes.containers().any(is_left_over))
+    }
+
+    /// Lets an `up` that has created nothing take over from an interrupted one, whose undo would otherwise follow its success.
+    async fn continue_interrupted(
+        &self,
+        project: &str,
+        client: Client,
+    ) -> Result<Option<Arc<Command>>> {
+        if !self.has_unfinished_up(project) {
             return Ok(None);
         }
         let all_labels = json!({labels::PROJECT: project});
@@ -210,7 +217,11 @@ impl Command {
     /// Whether an `up` on another node has [taken over](Commands::continue_interrupted).
     pub(super) fn is_continued(&self) -> bool {
         let (project, journal) = (self.inventories.project(&self.project), self.journal.lock());
-        let is_own = |caller: &Caller| journal.calls.values().any(|call| call.caller == *caller);
+        // A recovered command has no calls.
+        let is_own = |caller: &Caller| {
+            journal.starter.as_ref() == Some(caller)
+                || journal.calls.values().any(|call| call.caller == *caller)
+        };
         let mut operations = project.operations();
         journal.ownership.is_none()
             && operations

@@ -68,12 +68,8 @@ pub(super) async fn conclude(command: &Command) {
     }
     if is_failed_deploy && ownership.is_some() && !command.journal.lock().is_over {
         // If a later `up` has taken over, the project must not return, even though that `up` has stored no release yet.
-        // A recovered command is exempt: it has no calls, so `is_continued` would mistake its own operation for a later one.
-        let can_be_continued = {
-            let journal = command.journal.lock();
-            journal.is_interrupted && !journal.calls.is_empty()
-        };
-        if !(can_be_continued && command.is_continued()) {
+        let is_interrupted = command.journal.lock().is_interrupted;
+        if !(is_interrupted && command.is_continued()) {
             Box::pin(failure::return_to_release(command)).await;
         }
         note_undone_runs(command);

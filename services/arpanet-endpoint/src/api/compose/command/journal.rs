@@ -227,6 +227,8 @@ pub(super) struct Journal {
     seen_defect: Option<String>,
     /// Whether the client has left while it waited for one of those.
     has_given_up: bool,
+    /// Whether the client follows the events of the project, and has the option `--wait`.
+    pub(super) waits_while_attached: bool,
     /// The run that has continued from its creations to its starts, as `up` does and `create` does not.
     pub(super) starter: Option<Caller>,
     /// Whether that run has succeeded, and has only left containers of an earlier run unstarted, as `up SERVICE` can.

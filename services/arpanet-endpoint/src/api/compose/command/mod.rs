@@ -17,6 +17,7 @@ mod ending;
 mod failure;
 mod journal;
 mod orphans;
+mod probes;
 mod readers;
 pub(in crate::api) mod recovery;
 mod registry;

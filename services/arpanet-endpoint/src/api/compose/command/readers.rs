@@ -13,7 +13,7 @@ use super::{Command, Commands, POLL_INTERVAL, UNDO_TIMEOUT};
 use crate::api::compose::Client;
 use crate::docker::labels;
 use crate::model::{AnyContainer, Caller};
-use crate::transport::{Hold, LocalLock, Streamed, Tenure, peer_requests};
+use crate::transport::{Filters, Hold, LocalLock, Streamed, Tenure, peer_requests};
 
 peer_requests! {
     /// Replies when the receiver undoes no command of a `project`. It begins no undo of an existing command during the `tenure`.
@@ -29,23 +29,26 @@ impl Command {
 impl Commands {
     /// Waits until a list of a project shows the result of its command. Only the command's own client ends that.
     ///
-    /// `can_act` is true for the kind of list on which Compose bases its steps.
+    /// `can_act` is true for the kind of list on which Compose bases its steps. Returns whether the list begins an `up`, and no deploy is under way.
     pub(in crate::api) async fn prepare_list(
         self: &Arc<Self>,
         project: &str,
         client: Client,
+        filters: &Filters,
         can_act: bool,
-    ) {
-        if self.end_own(project, client).await {
-            return;
+    ) -> bool {
+        if self.note_readiness_list(project, client, filters) || self.end_own(project, client).await
+        {
+            return false;
         }
-        if can_act {
-            self.wait_before_list(project, client).await;
-            self.pause_undos(project, client).await;
-            self.note_list(project, client);
-        } else {
+        if !can_act {
             self.wait_for_undo(project).await;
+            return false;
         }
+        let has_turn = self.wait_before_list(project, client).await;
+        self.pause_undos(project, client).await;
+        self.note_list(project, client);
+        has_turn
     }
 
     async fn wait_for_undo(&self, project: &str) {

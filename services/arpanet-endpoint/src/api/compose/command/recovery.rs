@@ -169,18 +169,21 @@ async fn recover(services: &Arc<Services>, project: &str, caller: &Caller) -> Re
         return Box::pin(resumption::resume(services, project, caller)).await;
     }
     let _lease = site.lock(ClusterLock::Recovery(project.to_owned())).await?;
+    // The run that pauses the undo can take the operation over, so that is read afterwards.
+    let undo_lock = site.mutex(LocalLock::Recovery(project));
+    while Arc::strong_count(&undo_lock) > 1 {
+        sleep(POLL_INTERVAL).await;
+    }
     let operation = read_operation(services, project, caller).await?;
     if operation.is_empty()
         && !find_unfinished(services).contains(&(project.to_owned(), caller.clone()))
     {
         return Ok(());
     }
-    let undo_lock = site.mutex(LocalLock::Recovery(project));
-    while Arc::strong_count(&undo_lock) > 1 {
-        sleep(POLL_INTERVAL).await;
-    }
     let mut journal = read_journal(services, project, caller).await?;
-    if !operation.is_empty() && has_succeeded(services, &journal, &operation) {
+    let adopted = find_adopted(services, &journal, &operation);
+    if !operation.is_empty() && has_succeeded(services, &journal, &adopted, &operation) {
+        (journal.started).extend(adopted.iter().map(|new| new.key().to_owned()));
         journal.requested.clone_from(&journal.started);
     } else {
         let error = format!(
@@ -215,10 +218,37 @@ async fn recover(services: &Arc<Services>, project: &str, caller: &Caller) -> Re
     Ok(())
 }
 
+/// Returns the containers that an `up` has taken over from an interrupted one: those without a release, in services for which it has created none.
+fn find_adopted(
+    services: &Services,
+    journal: &Journal,
+    operation: &BTreeMap<ServiceId, OpenOperation>,
+) -> Vec<Part> {
+    let nodes = services.site.nodes();
+    let is_adopted = |known: &ContainerSummary| {
+        known.managed_service().is_some_and(|service| {
+            let desired = services.inventories.desired(&service);
+            let released = desired.releases().latest();
+            operation.contains_key(&service)
+                && !journal.created.iter().any(|new| is_of(new, &service))
+                && released.is_none_or(|version| version.revision.id != known.revision())
+        })
+    };
+    let all = nodes.containers_with_nodes();
+    all.filter(|(_, known)| known.is_from_client() && is_adopted(known))
+        .map(|(node, known)| Part::of_summary(&nodes, node.address, known))
+        .collect()
+}
+
+fn is_of(part: &Part, service: &ServiceId) -> bool {
+    ServiceId::declared(part.labels()).as_ref() == Some(service)
+}
+
 /// Whether each service of an `up` has its new containers, and none of them has crashed. Its client has then probably seen a success.
 fn has_succeeded(
     services: &Services,
     journal: &Journal,
+    adopted: &[Part],
     operation: &BTreeMap<ServiceId, OpenOperation>,
 ) -> bool {
     let nodes = services.site.nodes();
@@ -234,11 +264,9 @@ fn has_succeeded(
                 .contains(&known.state())
         })
     };
-    let has_container = |service: &ServiceId| {
-        let mut created = journal.created.iter();
-        created.any(|new| ServiceId::declared(new.labels()).as_ref() == Some(service))
-    };
-    journal.created.iter().all(works) && operation.keys().all(has_container)
+    let all = || journal.created.iter().chain(adopted);
+    let has_container = |service: &ServiceId| all().any(|new| is_of(new, service));
+    all().all(works) && operation.keys().all(has_container)
 }
 
 async fn read_journal(services: &Services, project: &str, caller: &Caller) -> Result<Journal> {

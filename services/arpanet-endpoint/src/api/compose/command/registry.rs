@@ -286,8 +286,9 @@ impl Commands {
         if !shown.labels().is_command()
             && let Some(command) = self.find(shown.labels(), client, can_wait)
         {
-            let can_wait_for_all = !self.runs.follows(&command.project, client);
+            let is_attached = self.runs.follows(&command.project, client);
             let (nodes, mut journal) = (command.nodes(), command.journal.lock());
+            let can_wait_for_all = !is_attached || journal.waits_while_attached;
             journal.note_inspection(&nodes, shown, can_wait_for_all);
         }
     }

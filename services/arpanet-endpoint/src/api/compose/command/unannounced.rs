@@ -5,7 +5,7 @@
 //!
 //! - The first start, or the request for events with which an attached `up` begins to follow its containers.
 //! - A removal that no creation accompanies. It can be the last request of the run, so it must be applied before its response.
-//! - The end of a run that has created nothing.
+//! - The end of a run that has created nothing, unless its [probes](super::probes) show that it is a dry run.
 
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::sleep;
@@ -16,11 +16,11 @@ use crate::api::compose::Client;
 use crate::docker::{Container, ContainerId, labels};
 use crate::error::Result;
 use crate::model::AnyContainer;
-use crate::transport::LocalLock;
+use crate::transport::{Filters, LocalLock};
 
 impl Commands {
     /// Whether a run is in the first half of an `up`, and might send no list at the end of that.
-    fn lacks_announcement(&self, client: Client) -> bool {
+    pub(super) fn lacks_announcement(&self, client: Client) -> bool {
         client.may_start_unannounced() && self.runs.has_inspected_images(client)
     }
 
@@ -121,6 +121,33 @@ impl Commands {
         }
     }
 
+    /// Returns whether a list is the one with which a run begins to check its containers for `--wait`. Its command must then stay open.
+    ///
+    /// An attached `up` sends the same list before its request for events. After that request, only `--wait` and a stop do.
+    pub(super) fn note_readiness_list(
+        &self,
+        project: &str,
+        client: Client,
+        filters: &Filters,
+    ) -> bool {
+        let all = filters.get("label");
+        let has_its_filters = all.len() == 3 && all.contains(&format!("{}=False", labels::ONE_OFF));
+        let command = self.of_run(project, client);
+        let Some(command) = command.filter(|_| has_its_filters && client.may_start_unannounced())
+        else {
+            return false;
+        };
+        let (nodes, mut journal) = (command.nodes(), command.journal.lock());
+        let follows_starts = journal.failure.is_none()
+            && (journal.has_started_any() || journal.is_continuation)
+            && journal.has_started_all(&nodes);
+        if follows_starts {
+            journal.waits_while_attached |= self.runs.follows(project, client);
+            journal.last_activity.renew();
+        }
+        follows_starts
+    }
+
     /// Notes whether a run that has started nothing still waits for a container, or is about to give it up.
     pub(super) fn note_early_inspection(&self, shown: &Container, client: Client) {
         if self.lacks_announcement(client) {
@@ -141,7 +168,7 @@ impl Commands {
             let journal = command.journal.lock();
             journal.created.is_empty() && journal.failure.is_none()
         });
-        if is_idle && !has_given_up {
+        if is_idle && !has_given_up && !self.is_dry_run(project, client) {
             // No client is left to get an error.
             let _ = self.announce(project, client).await;
         }

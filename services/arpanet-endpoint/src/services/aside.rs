@@ -229,7 +229,7 @@ pub(crate) async fn reinstate(
 /// Removes a container if it is set aside, and returns whether it is.
 ///
 /// # Errors
-/// A conflict for a prune. That can find the container while it goes aside or returns, because it then has its replica's name.
+/// A conflict if the request comes from a prune. A prune can select the container while it goes aside or returns, because it then has its replica's name.
 pub(crate) async fn discard(services: &Services, request: &Remove) -> Result<bool> {
     let Some(container) = services.aside.get(&request.container) else {
         return Ok(false);

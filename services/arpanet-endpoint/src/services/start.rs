@@ -40,7 +40,7 @@ impl Inspected<'_> {
         self.check_data().await?;
         runtimes::check(engine, container).await?;
         Box::pin(workloads::before_start(self.inventories, engine, container)).await?;
-        // The outer error is that of a missing network. A further prune can remove its new copy, too.
+        // Only an outer error is retried: the network was missing. A further prune can remove its new copy, too.
         let attempt = || async {
             match self.start_once(preferred, parameters).await {
                 Err(error) if error.is_unavailable() => Ok(Err(error)),

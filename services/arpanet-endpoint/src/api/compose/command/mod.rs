@@ -363,7 +363,7 @@ impl Step {
         };
         self.release(|held| (stops_first && is_predecessor(held)) || is_dependent(held))
             .await?;
-        // Compose stops a dependent, such as a sidecar, before it creates the successor. The plan has then found no predecessor that runs.
+        // The plan protects a successor from prunes only if its predecessor runs. Compose stops a dependent, such as a sidecar, before this creation.
         if !new.plan.is_kept && command.journal.lock().stopped.contains_key(replica) {
             let _ = new.engine.keep(&part.id).await;
         }

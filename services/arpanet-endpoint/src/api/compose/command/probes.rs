@@ -1,4 +1,4 @@
-//! Tells a dry run of Compose 5.6 and later from an `up` that has nothing to do. Only the `up` may take over from an interrupted one.
+//! Distinguishes a dry run of Compose 5.6 and later from an `up` that has nothing to do. A dry run must not cancel the undo of an interrupted `up`.
 //!
 //! Both would send only reads. So after an interrupted `up`, the run's first list shows one running replica of each service in an unknown
 //! state: a *probe*. Compose requests its start among the creations, without hooks or uploads, and a dry run does not.
